@@ -91,7 +91,7 @@ def run_rank(options: argparse.Namespace) -> bool:
     if rank:
         learner = Follower(parameters, plugin, ranks=ranks, optimizer=None)
     else:
-        learner = Leader(parameters, plugin, total_steps=options.num_steps, ranks=ranks)
+        learner = Leader(parameters, plugin, total_steps=options.num_steps, steps_from_epochs=True, ranks=ranks)
     with contextlib.closing(learner):
         assert learner.join()
         batches = iter(torch.utils.data.DataLoader(ProcessIds(), batch_size=None, num_workers=options.num_workers))

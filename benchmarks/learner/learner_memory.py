@@ -70,7 +70,8 @@ def run_learner(options: argparse.Namespace) -> bool:
         print(f"{name:10} {peaks[-1]:.2f} bytes per parameter", flush=True)
 
     plugin = DiLoCoPlugin(syncer=address, token_file=token_file, learner_id=0, join_timeout_seconds=600)
-    with contextlib.closing(Leader(ModelParameters(model), plugin, total_steps=NUM_STEPS)) as learner:
+    learner = Leader(ModelParameters(model), plugin, total_steps=NUM_STEPS, steps_from_epochs=True)
+    with contextlib.closing(learner):
         with phase(role):
             assert learner.join()
         with phase("train"):

@@ -176,7 +176,6 @@ class Job:
     def train_together(self) -> None:
         hosts, layout = self._hosts, self._layout
         flags = ["--expected-learners", len(layout.starts)] if layout.waits_for_all else []
-        flags += ["--recipe-learners", 1]
         hosts.start(self._syncer, [*CLI, "syncer", "--listen", "0.0.0.0:29600", "--run-dir", "run", *flags])
         hosts.wait_until((hosts.directory / "run/tape.jsonl").exists, "the syncer", _SPARE_SECONDS)
         for host in range(len(layout.starts)):

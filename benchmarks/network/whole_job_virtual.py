@@ -100,7 +100,7 @@ def simulate(
     num_fragments = layout_of(SyncerConfig(), {"all": (num_parameters,)}).num_fragments
     models = models or [StandIn(num_fragments) for _ in layout.starts]
     settings = {"expected_learners": len(models)} if layout.waits_for_all else {}
-    config = SyncerConfig(**settings)
+    config = SyncerConfig(recipe_learners=len(models), **settings)
     speeds = speeds_of(layout, 2 * num_parameters / (upload_steps * STEP_SECONDS))
     data = DataSpec("batches", "sequential", epoch_size=layout.num_steps, step_size=1, num_epochs=1)
     starts = [start * STEP_SECONDS for start in layout.starts]

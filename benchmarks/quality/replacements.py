@@ -102,7 +102,7 @@ class Fleet:
     def train(self, kills: Sequence[Sequence[int]], syncer_flags: Sequence[str] = ()) -> float:
         """Train to the end, and return the held-out loss."""
         try:
-            flags = f"--listen {self._address} --run-dir run --recipe-learners 1 --expected-learners 2".split()
+            flags = f"--listen {self._address} --run-dir run --expected-learners 2".split()
             self._start(self._run_dir.parent, [_PROGRAMS / "hf-diloco", "syncer", *flags, *syncer_flags], {})
             self._wait_until((self._run_dir / "token").exists)
             for turn, learner_ids in enumerate([(0, 1), *kills]):

@@ -182,7 +182,7 @@ def train_on_learners(job: Job, *, adopts: bool) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         address = f"127.0.0.1:{probe.getsockname()[1]}"
     os.environ.update(HF_DILOCO_SYNCER=address, HF_DILOCO_TOKEN_FILE=str(run_dir / "token"))
-    options = ["--expected-learners", 2, "--num-fragments", 4, "--sync-every", _SYNC_EVERY]
+    options = ["--expected-learners", 2, "--recipe-learners", 2, "--num-fragments", 4, "--sync-every", _SYNC_EVERY]
     syncer = start(job, command, "syncer", "--listen", address, "--run-dir", run_dir, *options)
     while syncer.is_alive() and not (run_dir / "token").exists():
         time.sleep(0.05)

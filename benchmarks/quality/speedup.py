@@ -13,8 +13,8 @@ time of one machine by the time for which the fleet's machines were up, weighted
     python benchmarks/quality/speedup.py --report   # prints the stored results, and checks nothing
     python benchmarks/quality/speedup.py --search   # compares each best rate with its neighbors, on seed 0
 
-Exits with 1 unless most seeds of each row meet its target. All rows count their seeds from the same one. The first seed
-of a recipe also runs without --recipe-learners. Needs gcc and dict-gcide.
+Exits with 1 unless most seeds of each row meet its target. All rows count their seeds from the same one.
+Needs gcc and dict-gcide.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ RECIPES = {
 
 
 class Row(NamedTuple):
-    """A job and its target. A row without a target must not be worse with the option than without."""
+    """A job and its target."""
 
     name: str
     job: Job
@@ -67,10 +67,6 @@ class Row(NamedTuple):
         if self.is_fleet:
             return f"Fleet: {self.name}, {self.job.links}"
         return f"{self.name}: {self.job.num_machines} {self.job.links}, accumulation {self.job.accumulation}"
-
-    @property
-    def plain_job(self) -> Job:
-        return replace(self.job, uses_option=False)
 
     def speedup(self, record: Record) -> float:
         return record.share * self.job.seconds_alone / record.outcome.seconds
@@ -134,20 +130,9 @@ FURTHER_ROWS = [
 ]
 
 
-def meets_target(row: Row, runs: Runs, seeds: list[int], *, compares: bool) -> bool:
-    """Measure a row, and return whether most seeds meet its target.
-
-    With ``compares``, a seed must also do no worse than the same seed without the option.
-    """
-    compares = compares or row.target is None
-    num_met = 0
-    for seed in seeds:
-        score = row.score(runs.measure(row.job, seed))
-        is_met = score >= (row.target or 0)
-        if not row.is_fleet and (compares or seed == seeds[0]):
-            plain_score = row.score(runs.measure(row.plain_job, seed))
-            is_met = is_met and (score >= plain_score or not compares)
-        num_met += is_met
+def meets_target(row: Row, runs: Runs, seeds: list[int]) -> bool:
+    """Measure a row, and return whether most seeds meet its target."""
+    num_met = sum(row.score(runs.measure(row.job, seed)) >= (row.target or 0) for seed in seeds)
     return 2 * num_met > len(seeds)
 
 
@@ -170,20 +155,13 @@ def cells(row: Row, runs: Runs) -> dict[str, str]:
         "Accumulation": str(job.accumulation),
         "Machines": f"{job.num_machines}, {job.links}",
         **shared,
-        "Speedup (without `--recipe-learners`)": ", ".join(_comparison(row, record, runs) for record in records),
+        "Speedup": ", ".join(f"{row.score(record):.2f}" for record in records),
     }
 
 
 def _gigabytes(records: list[Record]) -> str:
     num_bytes = statistics.median(record.outcome.bytes_moved for record in records)
     return f"{num_bytes / 1e9:,.0f}" if num_bytes else ""
-
-
-def _comparison(row: Row, record: Record, runs: Runs) -> str:
-    plain = runs.stored(row.plain_job).get(record.seed)
-    if plain is None or (plain.source, plain.base) != (record.source, record.base):
-        return f"{row.score(record):.2f}"
-    return f"{row.score(record):.2f} ({row.score(plain):.2f})"
 
 
 def tables(runs: Runs) -> dict[str, str]:
@@ -205,7 +183,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--seeds", type=int, nargs="+", help="instead of each row's own")
-    parser.add_argument("--compare", action="store_true", help="require that no recipe is worse with the option")
     parser.add_argument("--docs", action="store_true", help="update the tables of this folder's README.md")
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--only", nargs="+", help="the rows whose labels begin with these words")
@@ -228,7 +205,7 @@ def main() -> None:
     rows = [row for row in all_rows if row.label.startswith(tuple(options.only))] if options.only else ROWS
     for row in rows:
         if not options.report:
-            is_met = meets_target(row, runs, options.seeds or row.seeds, compares=options.compare)
+            is_met = meets_target(row, runs, options.seeds or row.seeds)
             print(" | ".join(cells(row, runs).values()), "" if is_met else "MISSED", flush=True)
             num_misses += not is_met
     if options.report:

@@ -95,7 +95,7 @@ def progress(
     ours, plain, run_dir = (base.with_name(f"{method}-{seed}-{name}") for name in ("learners", "plain", "run"))
     launch = [sys.executable, "-m", "hf_diloco.cli.main", "launch", "--num-learners", "2", "--run-dir", str(run_dir)]
     script = [trl_script.__file__, method, str(base)]
-    run([*launch, *settings, *script, str(ours), str(seed), "8"], ours.with_suffix(".log"))
+    run([*launch, "--recipe-learners", "2", *settings, *script, str(ours), str(seed), "8"], ours.with_suffix(".log"))
     run([sys.executable, *script, str(plain), str(seed), "16"], plain.with_suffix(".log"))
     initial = score(method, base)
     return score(method, ours) - initial, score(method, plain) - initial

@@ -45,6 +45,7 @@ class ScriptedLinks:
         self.steps[who], self.incarnations[who] = 0, secrets.token_hex(6)
         hello = ms.Hello(
             incarnation=self.incarnations[who], host="here", constants_digest="xxh3:0", total_steps=10**9,
+            steps_from_epochs=True,
             shapes=tuple((f"{index}.w", (2, WIDTH // 2)) for index in range(NUM_FRAGMENTS)),
             num_shards=len(self.steps), global_step=0, held=(), library_version=hf_diloco.__version__,
         )  # fmt: skip

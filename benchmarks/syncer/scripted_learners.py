@@ -44,7 +44,7 @@ class ScriptedLearners:
     def hello(self, incarnation: str) -> ms.Hello:
         return ms.Hello(
             incarnation=incarnation, host="here", shapes=tuple(self._shapes.items()), constants_digest="",
-            total_steps=10**6, num_shards=len(self._learner_ids), global_step=0, held=(),
+            total_steps=10**6, steps_from_epochs=True, num_shards=len(self._learner_ids), global_step=0, held=(),
             library_version=hf_diloco.__version__,
         )  # fmt: skip
 

@@ -8,6 +8,7 @@ import torch
 from torch.nn import functional
 
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.schedule import Schedule, StepSpec
 from hf_diloco.tools.simulate.virtual_network import Speed
 from hf_diloco.tools.simulate.virtual_run import VirtualRun
 
@@ -23,6 +24,8 @@ class Learner:
     """A small network with AdamW and its own stream of data. Each fragment is one tensor."""
 
     shapes = dict.fromkeys(NAMES, (8, 8))
+    step_spec = StepSpec(is_scalable=True)
+    schedule = Schedule()
 
     def __init__(self, batch_size):
         initial = torch.Generator().manual_seed(0)
@@ -32,7 +35,7 @@ class Learner:
         self.data = torch.Generator().manual_seed(batch_size)
 
     def begin_step(self, global_step):
-        pass
+        self.optimizer.param_groups[0]["lr"] = 3e-3 * self.schedule.rate_factor
 
     def end_step(self):
         embedding, first, second = self.weights.values()
@@ -86,8 +89,10 @@ def plain_loop(fragments):
 
 def test_paper_preset_matches_a_plain_loop():
     config = SyncerConfig(preset="paper", wire_format="fp32", num_fragments=3, expected_learners=3, total_steps=1000)
-    run = VirtualRun(config, [Learner(size) for size in BATCH_SIZES], [Speed(link_seconds=0.01)] * 3)
+    learners = [Learner(size) for size in BATCH_SIZES]
+    run = VirtualRun(config, learners, [Speed(link_seconds=0.01)] * 3, shares_steps=True)
     run.run(until=NUM_STEPS + 0.5)
+    assert learners[0].schedule.progress == pytest.approx(NUM_STEPS / 1000, abs=0.002)
     assert run.participants == {3: 12}
     expected = plain_loop([fragment.slices[0].name for fragment in run.run_spec.layout.fragments])
     torch.testing.assert_close(run.state.tensors(), expected, rtol=0, atol=1e-5)

@@ -72,27 +72,27 @@ def test_baseline_depends_on_the_model_but_not_on_the_protocol(load, monkeypatch
     assert ("link_policy.py" in names) != is_baseline
 
 
-def test_seeds_are_compared_in_pairs_and_stale_ones_are_measured_again(load, monkeypatch, tmp_path):
+def test_stale_seeds_are_measured_again(load, monkeypatch, tmp_path):
     speedup, results = load("speedup"), load("runner.speedup_records")
-    row = speedup.Row("Muon", speedup.Job(speedup.RECIPES["Muon"]))
-    source, speedups = "old", {True: [3, 3, 3], False: [2, 2, 2]}
+    row = speedup.Row("Muon", speedup.Job(speedup.RECIPES["Muon"]), target=2)
+    source, speedups = "old", [3, 3, 3]
 
     def train_together(job, seed):
-        return results.Outcome(1.0, job.seconds_alone / speedups[job.uses_option][seed])
+        return results.Outcome(1.0, job.seconds_alone / speedups[seed])
 
     def check():
         runs = speedup.Runs(tmp_path / "results.jsonl")
-        is_met = speedup.meets_target(row, runs, [0, 1, 2], compares=False)
-        return is_met, speedup.cells(row, runs)["Speedup (without `--recipe-learners`)"]
+        is_met = speedup.meets_target(row, runs, [0, 1, 2])
+        return is_met, speedup.cells(row, runs)["Speedup"]
 
     monkeypatch.setattr(results, "training_stamp", lambda is_baseline: source)
     monkeypatch.setattr(results, "train_alone", lambda recipe, seed: results.Outcome(1.0, recipe.seconds))
     monkeypatch.setattr(results, "train_together", train_together)
-    assert check() == (True, "3.00 (2.00), 3.00 (2.00), 3.00 (2.00)")
-    speedups[True] = [1, 4, 1]
-    assert check() == (True, "3.00 (2.00), 3.00 (2.00), 3.00 (2.00)")
+    assert check() == (True, "3.00, 3.00, 3.00")
+    speedups = [1, 4, 1]
+    assert check() == (True, "3.00, 3.00, 3.00")
     source = "new"
-    assert check() == (False, "1.00 (2.00), 4.00 (2.00), 1.00 (2.00)")
+    assert check() == (False, "1.00, 4.00, 1.00")
 
 
 @pytest.mark.parametrize("are_shared", [False, True])

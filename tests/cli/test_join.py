@@ -102,7 +102,7 @@ def test_printed_join_command_trains_an_unmodified_script(start, tmp_path):
     assert syncer.wait() == 0, syncer.tail()
     assert "attached DiLoCoCallback" in learner.log.read_text()
     assert re.search(
-        r"The run has finished after [\d:]+: global step 8 of 8\n"
+        r"The run has finished after [\d:]+: recipe step 8 of 8\n"
         r"Trained on [\d,]+ tokens in \d+ examples; last training loss \d.*\n"
         r"Learner 0 spent .* finishing\nTime of .*\n.* merges.*\n"
         r"To free .*: rm -r .*my run/checkpoints.*\nThat keeps the model.*\nThe global model is in",

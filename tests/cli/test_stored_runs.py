@@ -28,6 +28,7 @@ from hf_diloco.tools.report.page import short
 NUM_STEPS = 120
 BY_EPOCHS = RELEASES[2:]  # their number of steps depends on the learners' speeds
 NUM_STREAM_STEPS = 256
+TOKENS_PER_EXAMPLE = 8
 NUM_EXAMPLES_PER_INTERVAL = 8 * 4 * 2  # steps, examples and learners
 FORMATS = {
     "b697e99": 1,
@@ -58,6 +59,15 @@ def backed_up_files(run):
 
 def checksum_of_weights(directory):
     return hashlib.sha256((directory / "model.safetensors").read_bytes()).hexdigest()
+
+
+def check_planned_examples(status, num_steps, batch_size):
+    """Check the length of a run by steps. One that had no recipe keeps the combined batch of its two learners."""
+    assert (status.recipe_batch_size, status.recipe_total_steps) == (batch_size, num_steps)
+    assert status.recipe_step == pytest.approx(num_steps, abs=2)
+    # These steps take milliseconds, so a busy syncer stops the learners late. Forgetting the stored position would
+    # add a third.
+    assert 0.97 <= status.tokens.merged / (num_steps * batch_size * TOKENS_PER_EXAMPLE) <= 1.15
 
 
 def resume_case(release, kind):
@@ -164,14 +174,7 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     assert after.merges > before.merges
     assert min(row.loss for row in after.learners if row.loss) < min(row.loss for row in before.learners if row.loss)
     if kind.startswith("stream"):
-        if "recipe" not in kind:
-            assert after.total_steps == NUM_STREAM_STEPS
-        else:
-            assert (after.recipe_batch_size, after.recipe_total_steps) == (4, NUM_STREAM_STEPS)
-            assert after.recipe_step == pytest.approx(NUM_STREAM_STEPS, abs=2)
-            # These steps take milliseconds, so a busy syncer stops the learners late. Forgetting the stored position
-            # would add a third.
-            assert NUM_STREAM_STEPS - 2 <= after.coverage[0].num_trained / 4 <= 1.15 * NUM_STREAM_STEPS
+        check_planned_examples(after, NUM_STREAM_STEPS, batch_size=4 if "recipe" in kind else 8)
         (coverage,) = after.coverage
         assert coverage.dataset == before.coverage[0].dataset
         # After a kill, the steps that only some fragments have merged are trained again.
@@ -179,7 +182,7 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     elif release in BY_EPOCHS and not kind.startswith("steps"):
         assert [(one.num_trained, one.num_unread) for one in after.coverage] == [(1024, 0)]
     else:
-        assert after.total_steps == NUM_STEPS
+        check_planned_examples(after, NUM_STEPS, batch_size=8)
     assert check_format(run.path) == RUN_FORMAT
     backup = contents(run.path / f"backup-format-{FORMATS[release]}")
     assert {path: backup.get(path) for path in original} == original

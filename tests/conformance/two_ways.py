@@ -96,7 +96,7 @@ class _ThreadWorker(Worker):
         self._barrier = barrier
 
     def attach(self, trainer):
-        plugin = DiLoCoPlugin(syncer=f"conformance-{id(self._hub)}:1", learner_id=self.index)
+        plugin = DiLoCoPlugin(syncer=f"conformance-{id(self._hub)}:1", learner_id=self.index, divide_batch="off")
         DiLoCoCallback(plugin, link=lambda: self._hub.connect(self.index)).attach(trainer)
         self.is_ready.set()
         self._barrier.wait(DEADLINE_SECONDS)
@@ -104,7 +104,7 @@ class _ThreadWorker(Worker):
 
 def _in_threads(path, script, settings, options):
     hub, barrier, records, errors = InProcessHub(), threading.Barrier(2), {}, []
-    syncer = Syncer(SyncerConfig(**settings), hub, RunDirectory(path / "run"))
+    syncer = Syncer(SyncerConfig(recipe_learners=2, **settings), hub, RunDirectory(path / "run"))
 
     def work(worker):
         try:

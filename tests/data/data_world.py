@@ -190,7 +190,10 @@ class World:
     def receive(self, learner_id, message):
         if isinstance(message, ms.Hello):
             plan = self.data.join(learner_id, message, has_started=self.rounds.started)
-            self.send([learner_id], self.run_spec.welcome(self.rounds.incarnation, self.rounds.outer_step, plan))
+            welcome = self.run_spec.welcome(self.rounds.incarnation, self.rounds.outer_step, plan)
+            if welcome.recipe_steps:  # this syncer measures no progress, so each learner takes all the steps
+                welcome = replace(welcome, total_steps=welcome.recipe_steps, recipe_steps=None)
+            self.send([learner_id], welcome)
         elif isinstance(message, ms.DataReport):
             message = self.data.take(learner_id, message, self.rounds, self.now)
         elif isinstance(message, ms.Update):

@@ -25,6 +25,9 @@ class Run:
     def __init__(self, path: Path, *, script: Path = SCRIPT, syncer: Sequence[str] = SYNCER, **settings: Any) -> None:
         self.path, self._script = path, script
         self.directory = path / "run"
+        # Unless a test states a recipe, each learner adds its whole batch.
+        self._variables = {} if "recipe_learners" in settings else {"HF_DILOCO_DIVIDE_BATCH": "off"}
+        settings = {"recipe_learners": settings.get("expected_learners", 1), **settings}
         flags = [text for name, value in settings.items() for text in (f"--{name.replace('_', '-')}", str(value))]
         command = [sys.executable, *syncer, "syncer", "--listen", "127.0.0.1:0"]
         path.mkdir(parents=True, exist_ok=True)
@@ -62,6 +65,7 @@ class Run:
             "HF_DILOCO_SYNCER": wait_until(lambda: self.status().get("address"), "the syncer's address"),
             "HF_DILOCO_LEARNER_ID": str(learner_id),
             "HF_DILOCO_TOKEN_FILE": token or str(self.directory / "token"),
+            **self._variables,
         }
 
     def start_learner(

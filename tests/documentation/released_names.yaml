@@ -99,7 +99,7 @@ status: >
   lowest_losses better_model script_results kept_models lost_scores setting_warnings mirror_step mirror_age_seconds
   mirror_error coverage overlap learners peak_learners departed_learners departed_tokens_trained
   departed_tokens_merged tokens_planned tokens_undone host pid time written_at participation participation_warning
-  batch_growth outdated_tensors batch_tokens loss_spikes lasting_spike later_spike stopped_early skipped_batches
+  batch_growth outdated_tensors loss_spikes lasting_spike later_spike stopped_early skipped_batches
   evictions restored_steps seconds_since_merge stalled_because waits wait_notes automatic_settings step_seconds
   merges_damped damping_obstacles damping
 learner status: >

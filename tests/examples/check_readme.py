@@ -47,7 +47,6 @@ PATIENT = "--expected-learners 2 --start-timeout-seconds 800 --heartbeat-timeout
 START_WAIT = r"\[learner [01]\] waiting for .* \(\d+ s so far\)"
 SYNCER_OUTPUT = """
 Algorithm: default merge and outer optimizer; wire format auto, interval auto.
-The learners share the batch and the length that the script has on one learner (--recipe-learners).
 Starting the syncer...
 The syncer at * accepts local connections only. Use --listen 0.0.0.0:29600 for other machines.
 If your script has DiLoCoCallback or DiLoCoPlugin, start each learner with:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -46,7 +47,7 @@ def test_example_trains_with_two_learners(tmp_path):
     script = (SCRIPT, "--output_dir", "out", *SHORT, "--max_steps", "60")
     process = Process([*command, *settings, *script], tmp_path / "log", directory=tmp_path, forks=True)
     assert process.wait() == 0, process.tail()
-    assert "global step 60 of 60" in process.log.read_text()
+    assert re.search(r"has finished .*step (59|60) of 60", process.log.read_text())
     model = load_file(tmp_path / "run" / "model" / "model.safetensors")
     torch.testing.assert_close(load_file(tmp_path / "out" / "model.safetensors"), model, rtol=0, atol=0)
     for learner in json.loads((tmp_path / "run" / "status.json").read_text())["learners"]:

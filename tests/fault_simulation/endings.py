@@ -28,12 +28,14 @@ def scenario_of(case: str) -> Scenario:
     ending = case.partition("/")[0]
     num_examples = 2 * _NUM_STEPS * BATCH_SIZE  # for the two steady learners
     settings = DEFAULTS | {"expected_learners": 3, "num_fragments": 1, "syncer_shards": 1, "eval_every": 1000}
+    settings["recipe_learners"] = 3
     return Scenario(
         step_seconds=1.0 if ending == "preemption" else 20.0,  # its notice is in seconds, like the longest waits
         num_learners=3,
         num_steps=_NUM_STEPS if ending in _BY_LENGTH else 5 * _NUM_STEPS,
         num_epochs=1 if ending == "epochs" else None,
         data="table" if ending == "epochs" else "own",
+        counts_own_steps=ending not in ("epochs", "tokens"),
         file_sizes=(num_examples,),
         bad_example=None,
         unreadable_example=None,

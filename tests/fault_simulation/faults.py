@@ -353,6 +353,14 @@ def lose_run(world: World, run: Run) -> None:
     run.start()
 
 
+def lose_run_and_upload(world: World, run: Run) -> None:
+    """Lose a run whose learners have checkpoints, and cut off the first that sends one to the new run."""
+    world.wait_until(lambda: all(script.checkpoints() for script in run.learners.values()), 100)
+    run.faults += ["lose_run", "partition"]
+    lose_run(world, run)
+    world.at_next_upload[:] = [lambda learner: network.partition(learner.name, 30 * world.scenario.step_seconds)]
+
+
 def _interrupt_upload(world: World, run: Run, learner: Process) -> None:
     """Make a new run begin again, while its learners hold checkpoints of different steps."""
     if world.rng.random() < 0.3:
@@ -394,7 +402,7 @@ def branch(world: World, run: Run) -> None:
     if "total_tokens" in child.options:
         child.options["total_tokens"] += 50
     elif child.job.num_epochs is None:
-        child.options["total_steps"] = child.job.num_steps = (run.job.num_steps if run.budget else step) + 12
+        child.options["total_steps"] = child.job.num_steps = run.job.num_steps + 12
     _restart(world, child)
 
 
@@ -469,6 +477,8 @@ def _stops_on_full_disk(scenario: Scenario, seed: int) -> bool:
 
 
 def draw_faults(world: World, seed: int) -> list[Fault]:
+    if world.scenario.loses_upload:
+        return [lose_run_and_upload]
     kinds = 2 * _OF_PROCESSES + _OF_LEARNERS + _COMMANDS
     kinds += 3 * _OF_MIRROR if world.scenario.has_mirror else 2 * [lose_run]
     if world.scenario.is_calm:

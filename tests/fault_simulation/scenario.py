@@ -18,6 +18,8 @@ OUT_OF_MARKS = "the run does not end, although its learners keep training"
 DEFAULTS = {"on_arrival": "carry", "min_quorum": 1}  # which the checks read, but the syncer is not given
 # test_simulation.py repeats these seeds for bugs in which learners return with their ids and checkpoints.
 _SEEDS_WITHOUT_REPLACEMENTS = (30323, 30943, 5000373, 8000015, 8000278, 9000128, 9000294, 11000498)
+# Few random schedules show what happens if a run mixes the model and the data position of two learners.
+SEEDS_WITH_LOST_UPLOAD = (1925, 2260, 2872)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -40,6 +42,9 @@ class Scenario:
     num_marks: int = NUM_MARKS  # in a fragment, and thus the most steps that a simulation can take
     stands_for: int = 0  # the number of parameters on an accelerator whose limits the learners have
     rate_factor: float = 0.5  # for `problem`; at 1, an ordinary boosted merge of a whole interval overshoots
+    divides_steps: bool = False  # the scripts accumulate gradients, so that learners can take a part of a step
+    counts_own_steps: bool = False  # each script counts the epochs of its own shard, which take `num_steps`
+    loses_upload: bool = False  # the only fault is `lose_run_and_upload`
     is_calm: bool = False  # nothing fails: learners only come, go and slow down, and the run is stopped
     restores_other_rates: bool = False  # the checkpoints of each site hold another learning rate and weight decay
     has_second_corpus: bool = False  # site 1 has a dataset of its own
@@ -66,7 +71,7 @@ class Scenario:
     @property
     def accumulation(self) -> int:
         """The batches in a step of `BATCH_SIZE` examples, which the learners of a recipe can divide."""
-        return BATCH_SIZE if "recipe_learners" in self.settings and not self.has_bad_data else 1
+        return BATCH_SIZE if self.divides_steps and not self.has_bad_data else 1
 
     @property
     def num_examples(self) -> int:
@@ -98,8 +103,12 @@ def draw_scenario(seed: int) -> Scenario:
     settings["max_skipped_fraction"] = 1.0  # These corpora are so small that any bad data would stop the run.
     if unit == "tokens":
         settings["total_tokens"] = num_steps * num_learners * BATCH_SIZE
-    if seed % 7 in (1, 4):  # these learners have a larger or a smaller batch than their recipe
-        settings["recipe_learners"] = max(num_learners // 2, 1) if seed % 7 == 1 else 2
+    # Two seeds in seven have learners whose combined batch is larger or smaller than that of their recipe.
+    other_recipe = {1: max(num_learners // 2, 1), 4: 2}.get(seed % 7)
+    settings["recipe_learners"] = other_recipe or num_learners
+    counts_own_steps = unit == "steps" and seed % 7 in (0, 2, 5)
+    if counts_own_steps:
+        data, has_bad_example = "own", False
     if settings["min_quorum"] == 1 and rng.random() < 0.3:
         del settings["expected_learners"]
     num_examples = num_steps * num_learners * BATCH_SIZE / (num_epochs or rng.choice([0.3, 0.3, 1.5]))
@@ -124,6 +133,9 @@ def draw_scenario(seed: int) -> Scenario:
         ),
         settings={name: value for name, value in settings.items() if value is not None},
         stands_for=_draw_size(seed),
+        divides_steps=other_recipe is not None,
+        counts_own_steps=counts_own_steps,
+        loses_upload=seed in SEEDS_WITH_LOST_UPLOAD,
         is_calm=is_calm,
         restores_other_rates=rng.random() < 0.5,
         has_second_corpus=data == "table" and not has_bad_example and rng.random() < 0.25,

@@ -161,7 +161,7 @@ class Script:
             optimizer=self._optimizer,
             scheduler=self._scheduler,
             step=StepSpec(BATCH_SIZE, self.scenario.accumulation),
-            steps_from_epochs=self.job.num_epochs is not None,
+            steps_from_epochs=self.job.num_epochs is not None or self.scenario.counts_own_steps,
             resumed_at=saved["global_step"],
             resumed_from=saved.get("run_key", ""),
             recipe_position=recipe_position(saved),

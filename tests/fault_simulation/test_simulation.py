@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-# Only about one seed in 1,000 shows what happens if a run mixes the model and the data position of two learners.
+# See scenario.py, which this process does not import.
 SEEDS_WITH_LOST_UPLOAD = ("1925", "2260", "2872")
 
 

@@ -163,7 +163,7 @@ class Run:
     @property
     def budget(self) -> int | None:
         """The tokens that the run should train, if its length is set in tokens or in the steps of a recipe."""
-        if "recipe_learners" in self.options and self.job.num_epochs is None:
+        if not self.world.scenario.counts_own_steps and self.job.num_epochs is None:
             return self.options.get("total_tokens", self.job.num_steps * self.options["recipe_learners"] * BATCH_SIZE)
         return self.options.get("total_tokens")
 

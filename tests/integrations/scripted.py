@@ -23,7 +23,6 @@ class ScriptedLearner:
     join_error = None
     uploads = True
     unit = Unit.STEPS
-    has_recipe = False
     has_explicit_steps = False
     schedule = Schedule()
     has_peers = False

@@ -178,7 +178,7 @@ def test_pass_over_a_stream_of_shards_is_one_epoch(run):
     assert sorted(passes[0]) == sorted(passes[1]) == list(range(96))
 
 
-def test_learners_split_an_infinite_stream(run):
+def test_learners_split_an_infinite_stream(run, no_spare_data):
     run = run(expected_learners=2)
     trainers = [learner(run, who, Endless(), max_steps=10) for who in range(2)]
     run.train(*trainers)
@@ -231,7 +231,7 @@ def test_empty_stream_is_an_error_before_joining(run):
 @pytest.mark.long
 @pytest.mark.filterwarnings("default")  # TRL's own
 @pytest.mark.parametrize("is_stream", [False, True])
-def test_data_is_distributed_after_trl_packing(run, is_stream):
+def test_data_is_distributed_after_trl_packing(run, is_stream, no_spare_data):
     from trl import SFTConfig, SFTTrainer
 
     run, trainers = run(expected_learners=2), []
@@ -265,8 +265,9 @@ def test_data_is_distributed_after_trl_packing(run, is_stream):
     run.train(*trainers)
     tokens = reads(*trainers)
     assert set(tokens.values()) == {1}
-    assert coverage(run) == [(len(tokens) / 3, 0, None) if is_stream else (20, 0, 0)]
-    assert is_stream or len(tokens) == 60
+    ((num_trained, num_repeated, num_unread),) = coverage(run)
+    assert (num_trained, num_repeated) == (len(tokens) / 3, 0)
+    assert is_stream or (num_trained, num_unread) == (20, 0)
 
 
 class Loop:

@@ -23,8 +23,9 @@ pytestmark = [
 
 
 @pytest.fixture
-def train(run: Any, tmp_path: Any) -> Any:
+def train(run: Any, tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     """Return a function that trains a model type with two learners and runs the common checks."""
+    monkeypatch.setenv("HF_DILOCO_DIVIDE_BATCH", "off")  # so that the tokens follow from the steps
 
     def run_to_the_end(kind: str) -> tuple[Run, list[hf.Trainer]]:
         here = run(expected_learners=2)

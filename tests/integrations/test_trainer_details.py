@@ -64,7 +64,7 @@ def test_diloco_metrics_are_logged(run):
     assert all(log.keys() >= METRICS for log in (*trained, summary))
     for log in (*trained, summary):
         assert (log["diloco/participants"], log["diloco/steps_overwritten"]) in ((1, 0), (0, 0))
-        assert 0 <= log["diloco/staleness"] <= log["diloco/outer_step"] <= 15
+        assert 0 <= log["diloco/staleness"] <= log["diloco/outer_step"] <= 16, "the last merges follow step 15"
     assert trained[-1]["diloco/participants"] == 1
     assert summary["diloco/goodput"] == pytest.approx(1.0, abs=1e-3)
     assert [log["eval_of_global_model"] for log in history if "eval_loss" in log] == [0, 0, 1]
@@ -140,6 +140,9 @@ def test_early_stop_merges_last_step_and_loads_best_checkpoint(run, model):
     assert missed < 1e-6 * moved
 
 
+BATCH_SHRINKS = pytest.mark.filterwarnings("ignore:.*but now the recipe's batch is 3")
+
+
 class StepRates(TrainerCallback):
     """Records the optimizer's learning rates in each training attempt."""
 
@@ -153,12 +156,13 @@ class StepRates(TrainerCallback):
         optimizer.optimizer.register_step_post_hook(lambda *_: None)
 
 
+@BATCH_SHRINKS
 def test_warmup_continues_across_retries(run):
     run, rates = run(), StepRates()
-    arguments = {"max_steps": 60, "learning_rate": 1e-3, "lr_scheduler_type": "constant"}
-    killed = run.trainer(0, Raises(ValueError("killed")), **arguments)
+    arguments = {"num_steps": 60, "learning_rate": 1e-3, "lr_scheduler_type": "constant"}
+    killed = run.counting_trainer(0, Raises(ValueError("killed")), **arguments)
     too_large = Raises(RuntimeError("CUDA out of memory."), step=3)
-    again = run.trainer(0, too_large, rates, auto_find_batch_size=True, **arguments)
+    again = run.counting_trainer(0, too_large, rates, auto_find_batch_size=True, **arguments)
     run.thread.start()
     with pytest.raises(ValueError, match="killed"):
         killed.train()
@@ -172,6 +176,7 @@ def test_warmup_continues_across_retries(run):
     assert second[:20] == [*rising[3:], *[1e-3] * 3]
 
 
+@BATCH_SHRINKS
 def test_trainer_rejoins_after_batch_size_retry(run):
     """The Trainer restarts with a smaller batch size without notifying callbacks that the first attempt failed."""
     run = run()
@@ -181,7 +186,7 @@ def test_trainer_rejoins_after_batch_size_retry(run):
     assert len(joined) == 2
     assert len({line["incarnation"] for line in joined}) == 2
     assert holds_the_runs_model(trainer, run)
-    assert 10 <= trainer.state.global_step <= 15 + 5, "the global step continues from the first attempt"
+    assert run.syncer.status()["recipe_step"] == 20
 
 
 @pytest.mark.parametrize("error", [ValueError("a mistake"), KeyboardInterrupt()], ids=["mistake", "interrupted cell"])
@@ -195,9 +200,9 @@ def test_trainer_can_rejoin_after_exception(run, error):
     run.thread.join(DEADLINE_SECONDS)
     assert not run.thread.is_alive()
     assert len(run.lines("join")) == 2
-    assert trainer.state.global_step < 20, "only the local step count restarts"
+    assert run.num_merged_steps() == pytest.approx(20, abs=0.7), "the run continues from its merged steps"
     assert holds_the_runs_model(trainer, run)
-    assert run.syncer.status()["outer_step"] == 20
+    assert run.syncer.status()["recipe_step"] == 20
 
 
 def test_notebook_cell_can_be_rerun_after_exception(run):
@@ -296,7 +301,9 @@ def test_late_learner_uses_global_lr_schedule(run, request, tmp_path, kind, opti
         request.addfinalizer(event.set)  # release the threads if the test fails
     first = Rates(0, hold_at=10, reached=ahead, waits_for=joined)
     late = Rates(1, reached=joined)
-    trainers = [run.trainer(number, rates, **arguments) for number, rates in enumerate((first, late))]
+    trainers = [
+        run.counting_trainer(number, rates, num_steps=40, **arguments) for number, rates in enumerate((first, late))
+    ]
     for trainer, rates in zip(trainers, (first, late), strict=True):
         rates.adapter = adapter(trainer)
     begin = trainers[1].train

@@ -45,18 +45,24 @@ class LeavesWhen(TrainerCallback):
 
 
 class AtStart(TrainerCallback):
-    """Records the Trainer's state just after DiLoCoCallback has joined the run."""
+    """Records the Trainer's state just after DiLoCoCallback has joined the run, and counts its steps."""
+
+    num_steps = 0
 
     def on_train_begin(self, args, state, control, optimizer=None, lr_scheduler=None, **kwargs):
         self.state = {index: dict(entry) for index, entry in optimizer.state_dict()["state"].items()}
         self.state = {index: {key: value.clone() for key, value in one.items()} for index, one in self.state.items()}
-        self.rate, self.trainer_step = lr_scheduler.get_last_lr()[0], state.global_step
+        self.rate = lr_scheduler.get_last_lr()[0]
+        self.trainer_step = state.global_step - self.adapter._session.num_skipped
         learner = self.adapter.member.learner
-        self.global_step = learner.global_step
+        self.progress = learner.schedule.progress
         self.held = {  # digests of the model's values, by fragment and version
             (own.index, own.version.outer_step): digest(learner._parameters.read(fragment).result())
             for own, fragment in zip(learner._exchange.state.fragments, learner._exchange.fragments, strict=True)
         }
+
+    def on_optimizer_step(self, *args, **kwargs):
+        self.num_steps += 1
 
 
 class RejoinRun(Run):
@@ -156,12 +162,13 @@ def test_rejoin_uses_local_optimizer_state_and_global_parameters(start, model, b
         assert all(torch.equal(began.state[index][key], value) for key, value in entry.items())
     assert began.trainer_step == 8
 
+    assert began.rate == pytest.approx(1e-3 * (1 - round(began.progress * STEPS) / STEPS), rel=1e-12)
+
     published = {(index, 0): digest for index, digest in enumerate(run.lines("values")[0]["digests"])}
-    for round in run.lines("round"):
-        published[round["fragment_index"], round["version"][1]] = round["digest"]
+    for merge in run.lines("round"):
+        published[merge["fragment_index"], merge["version"][1]] = merge["digest"]
     assert began.held == {place: published[place] for place in began.held}
     assert len(began.held) == 3
-    assert began.rate == pytest.approx(1e-3 * (1 - began.global_step / STEPS), rel=1e-12)
 
 
 @pytest.mark.parametrize("arguments", [{"save_strategy": "no"}, {"save_only_model": True}], ids=["nothing", "weights"])
@@ -171,7 +178,7 @@ def test_rejoin_without_optimizer_state_starts_from_the_summary(start, arguments
     with caplog.at_level("INFO", "hf_diloco"):
         began = run.rejoin(resume_from_checkpoint=last_checkpoint(run.first.args.output_dir))
     (num_inherited,) = re.findall(r"\[learner 1\] its optimizer starts from the run's summary of (\d+)", caplog.text)
-    num_steps = int(num_inherited) + run.again.state.global_step - began.trainer_step
+    num_steps = int(num_inherited) + began.num_steps
     assert {int(entry["step"]) for entry in run.again.optimizer.state.values()} == {num_steps}
     assert began.state == {}
     assert began.trainer_step == (0 if "save_strategy" in arguments else 8)

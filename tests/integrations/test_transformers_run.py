@@ -46,7 +46,7 @@ def test_two_trainers_end_with_the_global_model(run, optim):
 
 def test_first_step_after_an_evaluation_has_the_rate_of_the_run(run):
     run, positions = run(), []
-    trainer = run.trainer(0, max_steps=30, eval_strategy="steps", eval_steps=2)
+    trainer = run.counting_trainer(0, num_steps=30, eval_strategy="steps", eval_steps=2)
 
     class LongEvaluation(TrainerCallback):
         def on_step_begin(self, args, state, control, **kwargs):

@@ -118,7 +118,8 @@ class Run:
     def __init__(self, tmp_path, go_back_to=None, may_extend=False, **settings):
         self.path, self.hub = tmp_path, InProcessHub()
         self.directory = RunDirectory(tmp_path / "run")
-        config = SyncerConfig(**{"num_fragments": 3, "sync_every": 3, **settings})
+        recipe_learners = settings.get("expected_learners", 1)
+        config = SyncerConfig(**{"num_fragments": 3, "sync_every": 3, "recipe_learners": recipe_learners, **settings})
         self.syncer = Syncer(config, self.hub, self.directory, go_back_to=go_back_to, may_extend=may_extend)
         self.thread = threading.Thread(target=self.syncer.run, name="syncer", daemon=True)
         self.errors, self.threads = [], []
@@ -128,6 +129,20 @@ class Run:
         trainer = make_trainer(self.path, callback, *callbacks, **{"model": make_model(learner_id), **arguments})
         trainer.train_dataset = shard_dataset(trainer.train_dataset, num_shards=3, plugin=plugin(learner_id))
         return trainer
+
+    def counting_trainer(self, learner_id, *callbacks, num_steps, **arguments):
+        """Return a Trainer that counts the epochs of its own data, so that the run ends at a known global step."""
+        settings = {"link": lambda: self.hub.connect(learner_id), "distribute_data": False}
+        callback = DiLoCoCallback(plugin(learner_id), **settings)
+        length = {"max_steps": -1, "num_train_epochs": num_steps / (NUM_SAMPLES / 4)}
+        trainer = make_trainer(self.path, callback, *callbacks, model=make_model(learner_id), **arguments | length)
+        trainer.train_dataset = shard_dataset(make_data(2 * NUM_SAMPLES), num_shards=2, plugin=plugin(learner_id))
+        return trainer
+
+    def num_merged_steps(self):
+        """Return the steps of all learners that the model contains, averaged over its fragments."""
+        updates = [one for line in self.lines("round") for one in line["participants"]]
+        return sum(one["steps"] for one in updates) / self.lines("layout")[0]["num_fragments"]
 
     def train(self, *trainers, **options):
         def body(trainer):

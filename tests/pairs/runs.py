@@ -132,13 +132,14 @@ class JobRun(VirtualRun):
         config = SyncerConfig(
             num_fragments=job.num_fragments,
             total_steps=job.length if job.unit in ("steps", "recipe steps") else None,
-            recipe_learners=1 if job.unit == "recipe steps" else None,
             recipe_batch_size=machines[0].batch_size if job.unit == "recipe steps" else None,
             total_tokens=job.length if job.unit == "tokens" else None,
         )
         speeds = [_speed(job, machine) for machine in machines]
         starts = [machine.start_seconds for machine in machines]
-        super().__init__(config, self.models, speeds, self._log, data=self._specs[0], start_seconds=starts)
+        # Only learners that read their data by themselves count their own steps.
+        data = None if job.unit == "steps" else self._specs[0]
+        super().__init__(config, self.models, speeds, self._log, data=data, start_seconds=starts)
         for learner_id, machine in enumerate(machines):
             if machine.incident:
                 self.at(machine.incident.at_seconds, partial(self._begin_incident, learner_id, machine.incident))
@@ -149,6 +150,7 @@ class JobRun(VirtualRun):
 
     def _start(self, learner_id, *arguments):
         spec = self._specs[learner_id]
+        self.models[learner_id].positions = [0] * spec.step_size  # unless the run distributes the data
         total_steps = spec.steps_until(spec.limit) if spec.num_epochs else self._hello.total_steps
         self._hello = replace(self._hello, data=spec, step=StepSpec(spec.step_size), total_steps=total_steps)
         super()._start(learner_id, *arguments)

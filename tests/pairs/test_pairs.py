@@ -96,9 +96,9 @@ def test_learner_keeps_standing_by_while_its_shared_link_seems_faster(monkeypatc
 
     monkeypatch.setattr(virtual_learner, "Channel", shared_channel)
     machine = replace(NEAR, upload_seconds=60, download_seconds=60)
-    outcome = run_job.__wrapped__(Job(unit="steps", length=200, machines=(machine,) * 4))
+    outcome = run_job.__wrapped__(Job(unit="steps", length=204, machines=(machine,) * 4))
     all_uploads_seconds = 4 * relative_size("int2") * machine.upload_seconds
-    assert outcome.seconds < 200 + all_uploads_seconds, "one learner uploads for the last time while the others train"
+    assert outcome.seconds < 204 + all_uploads_seconds, "one learner uploads for the last time while the others train"
 
 
 def test_work_on_a_link_that_is_still_being_measured_can_be_repeated():

@@ -86,9 +86,9 @@ def test_warm_up_covers_the_examples_of_the_recipe(recipe_learners, recipe_step)
         assert position.schedule_step == recipe_step
 
 
-@pytest.mark.parametrize(("recipe_learners", "num_learners", "interval"), [(None, 8, 24), (1, 1, 24), (1, 2, 10)])
-def test_adapter_of_a_shared_recipe_is_merged_more_often(recipe_learners, num_learners, interval):
-    due = DueFragments(SyncerConfig(recipe_learners=recipe_learners))
+@pytest.mark.parametrize(("num_learners", "interval"), [(1, 24), (2, 10), (8, 10)])
+def test_adapter_of_several_learners_is_merged_more_often(num_learners, interval):
+    due = DueFragments(SyncerConfig())
     due.adapt(num_learners, is_adapter=True)
     due.advance(479, 480)
     assert due.interval == interval
@@ -128,7 +128,7 @@ class Model:
 def start(step_seconds, num_parts, total_steps=100, **options):
     models = [Model(num_parts) for _ in step_seconds]
     speeds = [Speed(step_seconds=seconds, link_seconds=0.01, jitter=0.1) for seconds in step_seconds]
-    config = SyncerConfig(recipe_learners=1, total_steps=total_steps)
+    config = SyncerConfig(total_steps=total_steps)
     return VirtualRun(config, models, speeds, data=DataSpec("text", "random", 10_000, 8), **options), models
 
 

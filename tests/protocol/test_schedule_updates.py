@@ -1,6 +1,7 @@
 """Tests for when the syncer sends a new schedule, and for when a learner that has finished ends the run."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -32,7 +33,8 @@ def add_learners(members, *step_seconds):
 def start(**settings):
     config = SyncerConfig(**settings)
     members = Members(config)
-    schedules = Schedules(config, members, None, Damper(config, members, 0))
+    whole_steps = SimpleNamespace(adapt=lambda learner_id, schedule: schedule)
+    schedules = Schedules(config, members, whole_steps, Damper(config, members, 0))
     assert schedules.join(0, HELLO, Schedule(), Schedule()) is None
     return members, schedules
 

@@ -165,7 +165,6 @@ class Job:
     def start_syncer(self, **flags: object) -> None:
         scenario = self.scenario
         options = {
-            "recipe_learners": 1,
             "recipe_batch_size": scenario.states_batch and scenario.recipe.step_size,
             "total_steps": scenario.states_length and scenario.recipe.max_steps,
             "num_fragments": scenario.num_fragments,

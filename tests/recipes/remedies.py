@@ -136,16 +136,6 @@ def scaled_rate(job: Job) -> Expected:
     return Expected(rate_factor=0.5)
 
 
-def epochs_instead_of_steps(job: Job) -> Expected:
-    """Share the epochs of a script that has turned them into steps, in a run without a recipe."""
-    job.start_syncer(recipe_learners=None)
-    for machine in job.scenario.machines:
-        job.join(machine)
-    _, epochs = _read(job, r"a new run with --epochs (\d+)")
-    _start_new_run(job, epochs=epochs, recipe_learners=None, total_steps=None)
-    return Expected(num_steps=None, batch_size=None)
-
-
 def _read(job: Job, pattern: str) -> tuple:
     """Wait until a terminal shows the pattern, and return the text that matches and the numbers in its groups."""
 
@@ -227,8 +217,6 @@ CASES = [
     ),
     *(Case(follow, "trainer", 1, _BY_STEPS) for follow in (length_of_run, length_of_learner)),
     *(Case(follow, "explicit", 1, _BY_STEPS) for follow in (length_of_run, length_of_learner)),
-    Case(epochs_instead_of_steps, "trainer", 2, {"max_steps": _NUM_STEPS, "num_epochs": None}),
-    Case(epochs_instead_of_steps, "explicit", 2, {"max_steps": _NUM_STEPS, "num_epochs": None}),
 ]
 
 

@@ -34,7 +34,7 @@ SEEDS = {
     "a loop that accumulates by hand reads the recipe's step": 2401,
     "a machine has another token budget": 2643,
 }
-NUM_REMEDY_CASES = 27
+NUM_REMEDY_CASES = 25
 
 
 def run_seeds(*seeds: int | str) -> subprocess.CompletedProcess[str]:

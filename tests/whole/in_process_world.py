@@ -42,7 +42,10 @@ class _TapeReader:
 
 
 class World:
-    """A syncer and its learners, each in a thread."""
+    """A syncer and its learners, each in a thread.
+
+    By default, a learner stands for a script that counts the epochs of its own shard, so the run ends at a known step.
+    """
 
     def __init__(
         self,
@@ -54,6 +57,7 @@ class World:
     ) -> None:
         self.hub = FaultyHub(seed=seed)
         self.directory = RunDirectory(path / "run")
+        settings.setdefault("recipe_learners", settings.get("expected_learners", 1))
         self.syncer = syncer_class(SyncerConfig(**settings), self.hub, self.directory)
         self.models: dict[int, nn.Module] = {}
         self.failures: list[BaseException] = []
@@ -82,7 +86,7 @@ class World:
         *,
         model: nn.Module | None = None,
         steps: int | None = 60,
-        steps_from_epochs: bool = False,
+        steps_from_epochs: bool = True,
         num_shards: int | None = 4,
         resumed_at: int = 0,
         resumed_from: str = "",

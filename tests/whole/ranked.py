@@ -88,6 +88,7 @@ class RankedLearner:
             content,
             plugin,
             total_steps=self._steps,
+            steps_from_epochs=True,
             num_shards=4,
             optimizer=self.optimizers[rank],
             link=self._world.hub.connect(self.learner_id, incarnation=str(id(self))),

@@ -275,7 +275,7 @@ def with_extra_buffer() -> torch.nn.Module:
     [
         ({"model": lambda: make_model(width=9)}, r"'0\.bias' has shape \(8,\) in the run and \(9,\)"),
         ({"model": with_extra_buffer}, "frozen parameters or persistent buffers differ"),
-        ({"steps": 99}, r"set to train 99 steps, but the run has 60.*max_steps=60"),
+        ({"steps": 99, "steps_from_epochs": False}, r"set to train 99 steps, but the run has 60.*max_steps=60"),
     ],
 )
 def test_incompatible_learner_is_rejected(tmp_path: Path, change: dict[str, Any], says: str) -> None:
@@ -451,7 +451,7 @@ def test_log_explains_why_learner_is_waiting(monkeypatch: pytest.MonkeyPatch, ca
 
 
 def test_late_learner_does_not_exceed_total_steps(tmp_path: Path) -> None:
-    world = World(tmp_path, num_fragments=3, total_steps=4)
+    world = World(tmp_path, num_fragments=3)
     learner = world.learner(0, steps=4)
     assert learner.join()
     learner.clock.global_step = 4

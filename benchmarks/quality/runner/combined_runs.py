@@ -59,7 +59,8 @@ def train(setup: Setup, lr: float, seed: int) -> Measures:
     task = TASKS[setup.task]
     shards = range(setup.num_learners)
     expected = {} if setup.num_late else {"expected_learners": len(shards)}
-    config = config_from_dict({"total_steps": task.num_steps, **expected, **setup.settings})
+    recipe = {"total_steps": task.num_steps, "recipe_learners": len(shards)}
+    config = config_from_dict({**recipe, **expected, **setup.settings})
     if setup.data_parallel:
         halfway = task.num_steps // 2
         early = islice(batches(task, seed, shards[: len(shards) - setup.num_late], len(shards)), halfway)

@@ -65,7 +65,6 @@ class Job:
     num_machines: int = 4
     accumulation: int = 4
     links: str = "fast"
-    uses_option: bool = True
     step_seconds: float = STEP_SECONDS  # A machine of speed 1 takes this long for a step of the recipe.
     speeds: tuple[float, ...] = ()  # By default, each machine has the speed 1.
     failures: Failures | None = None
@@ -79,7 +78,7 @@ class Job:
     @property
     def config(self) -> SyncerConfig:
         return SyncerConfig(
-            recipe_learners=1 if self.uses_option else None,
+            recipe_learners=1,
             num_fragments=self.num_fragments,
             wire_format=self.wire_format,
             preset=self.preset,

@@ -19,11 +19,11 @@ COMMAND_GROUPS = {
 COMMON_OPTIONS = {
     "launch": (
         "num_learners", "gpus_per_learner", "accelerate_config", "run_dir", "resume", "restart", "epochs", "module",
-        "recipe_learners", "listen", "eval_every", "mirror",
+        "listen", "eval_every", "mirror",
     ),
     "syncer": (
         "run_dir", "listen", "advertise", "expected_learners", "total_steps", "total_tokens", "preset", "eval_every",
-        "recipe_learners", "mirror", "report_to",
+        "mirror", "report_to",
     ),
     "plan": (
         "num_learners", "job_steps", "step_seconds", "gradient_accumulation_steps", "per_device_train_batch_size",

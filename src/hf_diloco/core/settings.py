@@ -45,7 +45,7 @@ NOT_GIVEN = "not_given"  # the key under which stored settings list those that t
 _RESOLVED_DEFAULTS = {
     "num_fragments": 24, "sync_every": 24, "expected_learners": 1, "wire_format": "bf16", "finish_wait_seconds": 60,
     "checkpoint_every_seconds": 60, "max_open_rounds": 8, "merge": "rms", "on_arrival": "carry", "outer_lr": 1.0,
-    "outer_boost": 1.0, "damping": AUTO, "weight_decay_exponent": 0.5,
+    "outer_boost": 1.0, "damping": AUTO, "weight_decay_exponent": 0.5, "recipe_learners": 1,
 }  # fmt: skip
 # The run adapts these settings while they are left at their defaults.
 ADAPTIVE = (
@@ -172,8 +172,7 @@ class SyncerConfig:
     )
     total_steps: int | None = setting(
         None,
-        "Global step at which the run ends or, with recipe_learners, the number of the recipe's steps. Default: taken "
-        "from the first learner's script.",
+        "Number of steps of the recipe, which the learners share. Default: taken from the first learner's script.",
     )
     num_shards: int | None = setting(
         None, "Number of data shards, for scripts that call shard_dataset. Default: taken from the first learner."
@@ -261,18 +260,18 @@ class SyncerConfig:
         "Your own outer optimizer, as module:function. The function takes a list of parameters and returns a PyTorch "
         "optimizer. Like outer_lr, it changes other defaults. Default: SGD with outer_lr and outer_momentum.",
     )
-    recipe_learners: int | None = setting(
+    recipe_learners: int = setting(
         None,
-        "The script's batch, learning rate and length were chosen for this many learners like the first; pass 1 for a "
-        "script that works on one machine. Learners then divide its gradient accumulation, scale the optimizer for "
-        "the rest, and share its max_steps. Default: each learner adds its whole batch, as under DDP.",
+        "The script's batch, learning rate and length were chosen for this many learners like the first. Any number of "
+        "learners then share that batch and that length. The default is 1, for a script that works on one machine, or "
+        "expected_learners with the preset paper.",
     )
     recipe_batch_size: int | None = setting(
         None,
         "The examples in one optimizer step of the recipe, over all its devices and accumulated batches. If a loop "
         "accumulates by its own count, the size is multiplied by that count, unless it equals the loop's whole step. "
-        "It needs recipe_learners, and on a resume it applies to the remaining steps. Default: recipe_learners times "
-        "the step of the first learner to connect, unless that one fails first.",
+        "On a resume, it applies to the remaining steps. Default: recipe_learners times the step of the first learner "
+        "to connect, unless that one fails first.",
     )
     # Python 3.10 cannot evaluate `InitVar[...]` as a type hint.
     _origin: InitVar = None  # type: ignore[type-arg]
@@ -317,13 +316,6 @@ class SyncerConfig:
                 " exceeds ",
                 Setting("num_fragments", self.num_fragments),
                 ". Each shard needs a fragment: lower --syncer-shards or raise --num-fragments.",
-            )
-        if self.recipe_batch_size is not None and self.recipe_learners is None:
-            raise ConfigError(
-                Setting("recipe_batch_size", self.recipe_batch_size),
-                " needs a run with a recipe. Omit it, or start a new run with ",
-                Setting("recipe_learners", 1),
-                ".",
             )
         if self.min_quorum > self.expected_learners:
             raise ConfigError(
@@ -469,6 +461,8 @@ def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     if preset not in (None, *PRESETS):
         raise ConfigError(Setting("preset", preset), f" is unknown; it must be one of {', '.join(PRESETS)}.")
     implied = IMPLIED_BY_OUTER_SETTINGS if given.keys() & OUTER_SETTINGS else {}
+    if preset == "paper" and "expected_learners" in given:  # in the paper, each learner adds its whole batch
+        implied = {**implied, "recipe_learners": given["expected_learners"]}
     return {**implied, **PRESETS.get(preset or "", {}), **given}
 
 

@@ -236,8 +236,8 @@ class DiLoCo:
 
     @property
     def global_step(self) -> int:
-        """The latest global step known to this learner, or 0 before it joins a run."""
-        return self._session.member.learner.global_step if self._session is not None else 0
+        """The step of the recipe that the run has reached, or 0 before this learner joins it."""
+        return self._session.member.position.run_step if self._session is not None else 0
 
     def metrics(self) -> dict[str, float]:
         """Return the ``diloco/*`` metrics to pass to ``accelerator.log``, or an empty dict before joining a run."""

@@ -106,11 +106,6 @@ class Rank:
         return self._welcome is not None and self._welcome.has_explicit_steps
 
     @property
-    def has_recipe(self) -> bool:
-        """Whether the run has ``recipe_learners``."""
-        return self._welcome is not None and self._welcome.has_recipe
-
-    @property
     def schedule(self) -> Schedule:
         """The run's schedule as of the current step, identical across ranks."""
         return self._scaling.schedule

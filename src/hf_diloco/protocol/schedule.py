@@ -26,7 +26,7 @@ class TrainingSpec(NamedTuple):
     warmup_steps: int = 0
     warmup_share: float = 0.0  # of the script's length
     is_decay_scalable: bool = False  # `Schedule.decay_factor` has an effect
-    decay_steps: int = 0  # of a final decay that takes a fixed number of global steps
+    decay_steps: int = 0  # of a final decay that takes a fixed number of steps
     curve: tuple[float, ...] = ()  # shares of the peak rate, evenly spaced over that decay or after the warm-up
     uses_muon: bool = False  # for at least one parameter group
     optimizer_label: str = ""  # Unlike `optimizer`, this names the variant, in which learners may differ.
@@ -96,16 +96,16 @@ class Schedule(NamedTuple):
     num_clipped_together: float = 1.0  # see algorithm/clipping.py
     min_global_step: float = 0.0  # that the run reached while this learner paused
     steps_set_back: float = 0.0  # in total, because this process trained them while it was cut off from the run
-    decay_share: float = 0.0  # of the run, which `TrainingSpec.decay_steps` take
+    reserved: float = 0.0  # like `unused` below
     num_datasets: float = 0.0  # in a run by epochs that has several learners
     unused: float = 0.0  # The tape stores these fields by position, so the later ones must keep their place.
-    # The next four fields change only with `recipe_learners`. See algorithm/batch_scaling.py.
+    # See algorithm/batch_scaling.py for the next four fields.
     batch_share: float = 1.0  # The learner trains this part of its script's step on average. See `BatchCounter`.
     batch_growth: float = 1.0
     momentum_power: float = 1.0
     recipe_steps: float = 0.0  # The recipe would take this many steps for the whole run. It is 0 if unknown.
     stands_by: float = 0.0  # With 1, the learner takes no more steps unless a later schedule needs it again.
-    # With a recipe, the learner counts its examples by these sizes. See protocol/learner/step_examples.py.
+    # The learner counts its examples by these sizes. See protocol/learner/step_examples.py.
     recipe_batch: float = 0.0
     step_examples: float = 0.0  # A whole step of its script has this many.
     surplus_steps: float = 0.0  # The examples of this many steps of the recipe are trained beyond `progress`.

@@ -35,6 +35,7 @@ from hf_diloco.links.port.syncer_secret import given_syncer_secret
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
 from hf_diloco.storage import events, run_format, status_file
 from hf_diloco.storage.files import undo_interrupted_replacements, write_whole
+from hf_diloco.storage.migrations.checkpoints import with_recipe_learners
 from hf_diloco.storage.migrations.settings import migrate_settings
 from hf_diloco.storage.tape import read_events
 from hf_diloco.storage.tape_parts import tape_exists
@@ -279,7 +280,7 @@ class RunDirectory:
         """
         try:
             stored = msgspec.convert(read_json(self.config), dict[str, Any])
-            config = config_from_stored(migrate_settings(stored))
+            config = config_from_stored(with_recipe_learners(migrate_settings(stored), self.checkpoints))
         except (OSError, ValueError, msgspec.ValidationError) as error:
             raise ConfigError(
                 f"{self.config} cannot be read: {str(error).rstrip('.')}. Restore it from the `config` of the last "

@@ -25,9 +25,7 @@ from hf_diloco.storage.stored_hello import StoredHello
 _MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
 # A few fragments may be smaller. A slow link then returns each sooner, and uploads one while it downloads another.
 _MAX_SMALL_FRAGMENTS, _MIN_SMALL_FRAGMENT_PARAMETERS = 4, 1 << 17
-_OPTIONAL = (
-    "training_key", "estimated_steps", "decay_share", "num_reopenings", "num_make_up_steps", "has_new_tokenizer",
-)  # fmt: skip
+_OPTIONAL = ("training_key", "estimated_steps", "num_reopenings", "num_make_up_steps", "has_new_tokenizer")
 
 
 @dataclass
@@ -41,11 +39,10 @@ class RunSpec:
     layout: FragmentLayout
     hello: StoredHello  # of the first learner; steps_from_epochs is set only if total_steps was derived from it
     learner_id: int
+    recipe: RecipeBatch  # syncer/learners/batch_choice.py keeps this up to date
     training_key: str = ""  # the run key at the time when `hello.training` was set
     estimated_steps: int | None = None  # the last step of a run by epochs or tokens, once it has been measured
-    decay_share: float = 0.0  # see `Schedule`
     num_reopenings: int = 0  # The run was extended this often at the same length, to train what was missing.
-    recipe: RecipeBatch | None = None  # With `recipe_learners`, syncer/learners/batch_choice.py keeps this up to date.
     # Extensions have added these steps to replace lost work, so they do not add to the planned tokens.
     num_make_up_steps: int = 0
     has_new_tokenizer: bool = False  # A later stage has changed it, so the first learner's files are outdated.
@@ -110,7 +107,7 @@ class RunSpec:
             return Epochs(self.num_epochs)
         # Learners that count the epochs of their own shards share the work already.
         counts_own_epochs = self.hello.steps_from_epochs and self.hello.data is None
-        if self.recipe is not None and self.config.total_steps and not counts_own_epochs:
+        if self.config.total_steps and not counts_own_epochs:
             kind = LoopSteps if self.hello.step.takes_all_steps else RecipeSteps
             return kind(self.config.total_steps, self.recipe.counted_size, self.recipe.first_step)
         return Steps(self.last_step)
@@ -124,13 +121,12 @@ class RunSpec:
     def with_length(self, amount: float, *, is_explicit: bool = False) -> RunSpec:
         """Return this run with another length in the same unit. Explicit steps override the learners' own epochs."""
         unit, previous = self.length.unit, self.length.amount
-        resized = dataclasses.replace(self, decay_share=0.0)
+        resized = dataclasses.replace(self)
         if unit.follows_tokens:
             resized.estimated_steps = math.ceil(self.last_step * max(amount / previous, 1))
         if unit.given is Unit.STEPS:
-            # With a recipe, explicit steps would be another unit than the learners' own epochs.
-            keeps_unit = unit is Unit.STEPS and self.config.recipe_learners is not None
-            from_epochs = self.hello.steps_from_epochs and (keeps_unit or not is_explicit)
+            # Explicit steps would be another unit than the learners' own epochs.
+            from_epochs = self.hello.steps_from_epochs and (unit is Unit.STEPS or not is_explicit)
             resized.hello = dataclasses.replace(self.hello, total_steps=int(amount), steps_from_epochs=from_epochs)
             resized.config = dataclasses.replace(self.config, total_steps=int(amount))
         elif unit is Unit.TOKENS:
@@ -197,7 +193,6 @@ class RunSpec:
             outer_step=outer_step,
             total_steps=UNLIMITED if unit.follows_tokens or (plan and plan.spec.num_epochs) else config.total_steps,
             recipe_steps=config.total_steps if unit is Unit.RECIPE_STEPS else None,
-            has_recipe=config.recipe_learners is not None,
             total_tokens=config.total_tokens,
             has_explicit_steps=not (self.hello.steps_from_epochs or config.total_tokens),
             on_arrival=config.on_arrival,
@@ -228,21 +223,17 @@ class RunSpec:
         return True
 
 
-def _first_recipe(config: SyncerConfig, learner_id: int, hello: StoredHello) -> RecipeBatch | None:
-    if config.recipe_learners is None:
-        return None
+def _first_recipe(config: SyncerConfig, learner_id: int, hello: StoredHello) -> RecipeBatch:
     return RecipeBatch.proposed_by(learner_id, hello.step, config.recipe_learners, hello.recipe_step)
 
 
-def _read_recipe(values: Mapping[str, Any], config: SyncerConfig, hello: StoredHello) -> RecipeBatch | None:
+def _read_recipe(values: Mapping[str, Any], config: SyncerConfig, hello: StoredHello) -> RecipeBatch:
     if values.get("recipe") is not None:
         try:
             return msgspec.convert(values["recipe"], RecipeBatch)
         except msgspec.ValidationError as error:
             raise ConfigError(f"The run has stored an invalid batch of its recipe: {error}.") from None
     recipe = _first_recipe(config, int(values["learner_id"]), hello)
-    if recipe is None:
-        return None
     # Format 7 always used the batch of the first learner, and converted tokens to steps by the ratio of two totals.
     steps_per_token = values.get("reported_recipe_steps", 0.0) / (values.get("reported_tokens") or math.inf)
     return recipe._replace(steps_per_token=steps_per_token)

@@ -247,8 +247,6 @@ class Status(Struct, kw_only=True):
     batch_growth: Annotated[float | None, _help("Mean combined batch, relative to the recipe's.")] = None
     # The saved model has these buffers and frozen parameters from an earlier step, which is 0 for the initial value.
     outdated_tensors: dict[str, int] = field(default_factory=dict)
-    # Without a recipe, these are the mean tokens in a step of each working learner, once all have reported.
-    batch_tokens: list[int] = field(default_factory=list)
     loss_spikes: Annotated[int, _help("Spikes of the training loss since the syncer started.")] = 0
     lasting_spike: LastingSpike | None = None
     later_spike: LastingSpike | None = None  # If several spikes have not passed, this is the newest.

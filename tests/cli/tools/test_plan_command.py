@@ -39,11 +39,11 @@ def test_plan_does_not_need_model_weights(hf_diloco, model):
     code, out, error = hf_diloco("plan", model, "--learners", 3)
     assert (code, error) == (0, "")
     assert "146,240 trained parameters, 3 learners" in out
-    assert "hf-diloco launch --num-learners 3 --recipe-learners 1 train.py" in out
+    assert "hf-diloco launch --num-learners 3 train.py" in out
 
 
 @pytest.mark.parametrize(("words", "expected"), [(("--recipe-learners", 2), ["2", "2"]), (("--total-steps", 60), [])])
-def test_plan_suggests_no_recipe_that_would_change_the_given_length(hf_diloco, words, expected):
+def test_plan_repeats_only_a_given_recipe(hf_diloco, words, expected):
     assert re.findall(r"--recipe-learners (\d+)", hf_diloco("plan", "1M", *words)[1]) == expected
 
 
@@ -79,7 +79,7 @@ def test_learners_divide_trainers_default_batch_unless_another_is_stated(hf_dilo
         (6, ("--job-steps", 2400), 2400),
         (4, ("--total-steps", 1200, "--recipe-learners", 2), 1200),
         (4, ("--total-steps", 300, "--recipe-learners", 8), 600),
-        (4, ("--total-steps", 600), 600),
+        (4, ("--total-steps", 2400), 2400),
     ],
 )
 def test_learners_of_a_recipe_divide_the_accumulation(hf_diloco, accumulation, words, num_steps):
@@ -113,7 +113,7 @@ def test_speedup_at_equal_loss_has_the_measured_range(hf_diloco, num_learners, n
     [
         ("--learners", 17),
         ("--sync-every", 500),
-        ("--total-steps", 600),
+        ("--total-steps", 600, "--recipe-learners", 2),
         ("--learners", 4, "--sync-every", 100, "--job-steps", 4000),
         ("--learners", 16, "--sync-every", 24, "--job-steps", 10_000),
     ],
@@ -139,7 +139,7 @@ def test_plan_recommends_settings_for_low_bandwidth(hf_diloco):
     code, out, _ = hf_diloco("plan", "7B", "--learners", 4, "--line-mbit", 1000, "--spot", "--min-quorum", 2, *CORES)
     assert code == 0
     assert "7,000,000,000 trained parameters" in out
-    assert "--expected-learners 4 --recipe-learners 1 --syncer-shards 4 --min-quorum 2\n" in out
+    assert "--expected-learners 4 --syncer-shards 4 --min-quorum 2\n" in out
     commands = [shlex.split(line)[1:] for line in out.splitlines() if line.startswith("  hf-diloco ")]
     assert [name for name, *_ in commands] == ["syncer", "join", "shard", "launch"]
     for name, *words in commands:
@@ -151,7 +151,7 @@ def test_plan_accepts_different_rates_up_and_down(hf_diloco):
     site = "--learners", 4, "--step-seconds", 3, "--upload-mbps", 20, "--download-mbps", 100
     out = hf_diloco("plan", "1B", *site, "--syncer-bandwidth-mbps", 1000, *CORES, *WHOLE_BATCHES)[1]
     assert "every 47 steps in int2 up and int4 down" in out
-    assert "--run-dir runs/a --expected-learners 4 --recipe-learners 1\n" in out
+    assert "--run-dir runs/a --expected-learners 4\n" in out
 
 
 def test_plan_says_whether_a_second_machine_pays(hf_diloco):
@@ -167,7 +167,7 @@ def test_plan_says_whether_a_second_machine_pays(hf_diloco):
 
 @pytest.mark.parametrize(("num_learners", "total_steps", "warns"), [(2, 2000, False), (3, 60, True)])
 def test_plan_warns_of_large_batch_and_few_merges(hf_diloco, num_learners, total_steps, warns):
-    run = ["--recipe-learners", 1, "--num-learners", num_learners, "--total-steps", total_steps, "--sync-every", 24]
+    run = ["--num-learners", num_learners, "--total-steps", total_steps, "--sync-every", 24]
     out = hf_diloco("plan", "1B", *run, *CORES, *WHOLE_BATCHES)[1]
     assert ("The combined batch would be" in out, "would be merged only" in out) == (warns, warns)
 
@@ -218,9 +218,10 @@ def test_plan_warns_about_slow_cpu(hf_diloco):
 
 
 def test_plan_shows_initial_merge_schedule_for_short_runs(hf_diloco):
-    assert "first 60 steps" in hf_diloco("plan", "1M", "--total-steps", 60, "--details")[1]
+    run = "--total-steps", 60, "--recipe-learners", 2, "--details"
+    assert "first 60 steps" in hf_diloco("plan", "1M", *run)[1]
     assert "pass --job-steps: 12,000 divided" in hf_diloco("plan", "1M", "--total-tokens", 12_000)[1]
-    assert "first 60 steps" not in hf_diloco("plan", "1M", "--total-steps", 60, "--sync-every", 24, "--details")[1]
+    assert "first 60 steps" not in hf_diloco("plan", "1M", *run, "--sync-every", 24)[1]
 
 
 @pytest.mark.parametrize(
@@ -232,7 +233,7 @@ def test_recommended_command_includes_the_preset(hf_diloco, monkeypatch, changes
     monkeypatch.setitem(PRESETS, "low-bandwidth", preset)
     out = hf_diloco("plan", "1M", "--preset", "low-bandwidth", "--bandwidth-mbps", 50)[1]
     assert expected in out
-    assert "launch --num-learners 2 --recipe-learners 1 --preset low-bandwidth train.py" in out
+    assert "launch --num-learners 2 --preset low-bandwidth train.py" in out
 
 
 @pytest.mark.parametrize(

@@ -153,7 +153,7 @@ def test_run_finishes_after_learner_and_syncer_die(start_run: Any) -> None:
     accounts = {row["learner_id"]: row for row in run.status()["learners"]}
     for learner_id in (0, 1):
         assert accounts[learner_id]["tokens_merged"] == accounts[learner_id]["tokens_trained"], accounts[learner_id]
-    assert "Learner 2 missed steps, so the run trained on fewer tokens than planned." in run.syncer.tail()
+    assert run.status()["recipe_step"] == pytest.approx(150, abs=2), "the others make up for the lost learner"
 
     # A rollback that a syncer shard refuses leaves the status of its target behind.
     final = run.status()

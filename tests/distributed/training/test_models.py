@@ -83,7 +83,8 @@ def check_export(run: Run, saved: SavedRun, out: Path) -> None:
             assert path.read_bytes() == (model / path.name).read_bytes(), path.name
     card = (model / "README.md").read_text()
     tokens = sum(learner["tokens_trained"] for learner in run.status()["learners"])
-    for line in ("learners: 2", "outer steps: 30 of 30", f"of {tokens:,} trained", " steps on average"):
+    steps = f"steps: {run.status()['recipe_step']} of 30"
+    for line in ("learners: 2", steps, f"of {tokens:,} trained", " steps on average"):
         assert line in card, (line, card)
     merges = [line for line in run.tape() if line["kind"] == "round"]
     uploads = card.partition("wire format: ")[2].partition(" for updates")[0]

@@ -124,7 +124,6 @@ def test_private_callback_of_a_library_draws_no_warning(name, module, is_named, 
         num_missed_steps=5,
         has_read_step=False,
         parameters=SimpleNamespace(trainable={}),
-        learner=SimpleNamespace(has_recipe=True),
         position=SimpleNamespace(schedule_step=50, num_script_steps=100),
     )
     StepWarnings(trainer, member, SimpleNamespace(is_done=True, doubtful_callbacks=[name])).after_step()

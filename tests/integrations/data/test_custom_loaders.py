@@ -275,9 +275,9 @@ def test_checks_differ_if_learners_shuffle_their_data_between_epochs(is_shuffled
 def test_learners_get_different_batches_if_sampler_has_no_length(run, caplog, monkeypatch):
     monkeypatch.setenv("HF_DILOCO_OWN_DATA", "1")
     caplog.set_level("INFO", "hf_diloco")
-    run = run(expected_learners=2, min_quorum=2)
+    run = run(expected_learners=2, min_quorum=2, recipe_learners=1)
     trainers = [
-        with_loader(run, who, lambda _: DataLoader(ROWS, batch_sampler=Endless()), max_steps=6) for who in (0, 1)
+        with_loader(run, who, lambda _: DataLoader(ROWS, batch_sampler=Endless()), max_steps=12) for who in (0, 1)
     ]
     run.train(*trainers)
     assert "not distributed, because the sampler Endless has no length" in caplog.text
@@ -440,7 +440,7 @@ def test_split_dispatched_batches_are_left_to_accelerate(kind):
 
 
 @pytest.mark.parametrize("is_prepared", [False, True])
-def test_unshuffled_sampler_without_length_is_distributed(run, is_prepared):
+def test_unshuffled_sampler_without_length_is_distributed(run, is_prepared, no_spare_data):
     def make(prepare):
         loader = DataLoader(ROWS, batch_sampler=InOrder())
         return prepare(loader) if is_prepared else loader
@@ -516,13 +516,6 @@ def test_reseeding_is_idempotent_and_preserves_manual_sharding():
     for loader in loaders * 2:
         reseed(loader, 10)
     assert [loader.sampler.seed for loader in loaders] == [11, 1]
-
-
-@pytest.mark.parametrize(("max_steps", "is_warned"), [(10, True), (11, True), (13, False)])
-def test_warns_if_max_steps_appears_derived_from_epochs(run, max_steps, is_warned):
-    run = run(expected_learners=2)
-    run.train(*(learner(run, who, table(SIZE), max_steps=max_steps) for who in range(2)))
-    assert sum("with --epochs 1." in line["text"] for line in run.lines("warning")) == is_warned
 
 
 def test_fingerprint_ignores_float_rounding_errors():

@@ -28,6 +28,7 @@ def like_grpo(num_prompts, num_repeats, num_ranks=1):
     return DataLoader(ROWS, GROUP_SIZE * num_prompts // num_ranks, sampler=sampler)
 
 
+@pytest.mark.filterwarnings("ignore:.*the recipe's batch is")
 @pytest.mark.parametrize(
     "shapes",  # the prompts of a generation, its batches, and the batches of a step
     [((2, 2, 2), (2, 4, 4)), ((3, 1, 1), (6, 4, 2)), ((7, 3, 1), (2, 2, 4))],
@@ -50,7 +51,7 @@ def test_learners_with_unequal_generations_train_on_each_prompt_once(run, shapes
             num_padded += num_prompts - len(set(batch))
     assert generated == dict.fromkeys(range(len(ROWS)), 2)
     assert coverage(run) == [(2 * len(ROWS), num_padded, 0)]
-    assert not run.lines("warning")
+    assert all("recipe's batch" in line["text"] for line in run.lines("warning"))
 
 
 @pytest.mark.parametrize("can_regroup", [True, False], ids=["new run", "tape of an earlier release"])

@@ -184,7 +184,6 @@ def test_single_learner_equals_plain_training(start, tmp_path, on_arrival):
     assert run.has_ended()
     assert loop.diloco.holds_global
     assert loop.holds(run.model())
-    assert loop.diloco.global_step == 60
     assert not loop.diloco.step(), "nothing more to do"
 
     movement = flat(plain.model.named_parameters()) - plain.start
@@ -193,6 +192,7 @@ def test_single_learner_equals_plain_training(start, tmp_path, on_arrival):
         assert distance > 1e-2 * float(movement.norm())
         return
     assert distance <= 1e-4 * float(movement.norm())
+    assert loop.diloco.global_step == 60
     assert loop.rates == plain.rates
     assert loop.updates == plain.updates == run.account()["steps"] == 60
     assert min(len([line for line in run.lines("round") if line["fragment_index"] == i]) for i in range(3)) >= 3
@@ -242,7 +242,7 @@ def test_manual_gradient_accumulation_is_supported(start):
 def test_loop_waits_for_final_model_when_data_is_exhausted(start):
     run = start(finish_wait_seconds=0.1)
     loop = Loop(run, total_steps=1000)
-    with pytest.warns(DiLoCoWarning, match=r"Learner 0 ran out of .* at step 12 of 1000\. .*max_steps=1000"):
+    with pytest.warns(DiLoCoWarning, match=r"Learner 0 ran out of .* at 12 of the recipe's 1,000 steps"):
         assert loop.train(12)
     assert run.has_ended()
     assert loop.diloco.holds_global
@@ -321,7 +321,8 @@ def test_loop_can_rejoin_after_exception(start, error):
     assert not loop.train(100)
     assert run.has_ended()
     assert len(run.lines("join")) == 2
-    assert loop.updates < 8 + 20, "the global step continued"
+    num_merged = sum(one["steps"] for line in run.lines("round") for one in line["participants"]) / 3
+    assert num_merged == pytest.approx(20, abs=0.7), "the run continued from its merged steps"
     assert loop.holds(run.model())
     assert loop.rates[-1] == pytest.approx(0.0, abs=1e-9), "the learning rate too: cosine, to its end"
     assert len(loop.model._forward_pre_hooks) == hooks

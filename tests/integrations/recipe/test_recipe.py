@@ -1,4 +1,4 @@
-"""Tests for `--recipe-learners` with Trainer and with Accelerate loops."""
+"""Tests for sharing a recipe with Trainer and with Accelerate loops."""
 
 from functools import partial
 
@@ -114,8 +114,8 @@ def test_run_is_extended_by_a_larger_max_steps(run):
 def test_unmeasured_optimizer_keeps_its_rate(run):
     run = run(recipe_learners=4)
     trainer = learner(run, 0, table(16), optim="adagrad", lr_scheduler_type="constant")
-    with pytest.warns(UserWarning, match=r"learner 0 \(Adagrad\) keeps its settings"):
-        run.train(trainer)
+    run.train(trainer)
+    assert sum("learner 0 (Adagrad) keeps its settings" in line["text"] for line in run.lines("warning")) == 1
     assert {entry["learning_rate"] for entry in trainer.state.log_history if "learning_rate" in entry} == {1e-3}
 
 
@@ -181,11 +181,10 @@ def train_by_own_count(script, num_epochs, after_batch=lambda: None):
 
 
 @pytest.mark.parametrize("is_explicit", [False, True])
-@pytest.mark.parametrize("recipe_learners", [None, 1])
-def test_loop_that_counts_by_itself_keeps_its_rates_and_its_warm_up(run, accelerator, recipe_learners, is_explicit):  # noqa: F811
+def test_loop_that_counts_by_itself_keeps_its_rates_and_its_warm_up(run, accelerator, is_explicit):  # noqa: F811
     make_scheduler = partial(linear, num_steps=10)
     expected = train_by_own_count(Script(accelerator(), make_scheduler), 5)
-    run = run(recipe_learners=recipe_learners)
+    run = run()
     length = {"num_epochs": 5, "warmup_keeps": "steps"}
     if is_explicit:
         script = Script(accelerator(), make_scheduler)

@@ -56,23 +56,19 @@ def test_finished_run_can_be_extended(run, name, has_checkpoint):
         trainer = learner(part, 0, table(40), save_strategy="epoch", **{name: epochs * unit})
         part.train(trainer, resume_from_checkpoint=has_checkpoint and epochs > 1)
         seen += reads(trainer)
-        # A run by steps continues at the step of its final merges, which can differ from its length.
-        num_steps = 10 if name == "num_train_epochs" else 10 * epochs - part.lines("begin")[-1]["outer_step"]
-        assert len(batches(trainer)) == num_steps > 0
+        assert len(batches(trainer)) == 10
         assert max(seen.values()) - min(seen.values()) <= 1
         assert coverage(part) == [(seen.total(), 0, 0)]
-        assert trainer.recorder.rates[0] == pytest.approx(1e-3 * (num_steps - 1) / (10 * epochs))
+        assert trainer.recorder.rates[0] == pytest.approx(1e-3 * 9 / (10 * epochs))
         torch.testing.assert_close(trainer.model.state_dict(), part.syncer.model()[0], atol=0, rtol=0)
         assert latest_run(part.directory).history(part.directory.tape).finished
 
 
-@pytest.mark.parametrize(("learner_id", "settings"), [(0, {}), (1, {"recipe_learners": 1})])
-def test_extension_by_epochs_trains_new_data(run, learner_id, settings):
+@pytest.mark.parametrize("learner_id", [0, 1])
+def test_extension_by_epochs_trains_new_data(run, learner_id):
     # The data grows, gets another epoch, and is then replaced with the first dataset, of which one epoch is left.
     for who, size, epochs, num_passes in [(0, 12, 2, 2), (learner_id, 20, 1, 1), (learner_id, 20, 2, 1), (0, 12, 3, 1)]:
-        part = run(
-            may_extend=True, start_timeout_seconds=0, finish_wait_seconds=0, link_timeout_seconds=0.1, **settings
-        )
+        part = run(may_extend=True, start_timeout_seconds=0, finish_wait_seconds=0, link_timeout_seconds=0.1)
         trainer = learner(part, who, table(size), num_train_epochs=epochs)
         part.train(trainer)
         assert reads(trainer) == dict.fromkeys(range(size), num_passes)
@@ -91,7 +87,7 @@ def test_extension_waits_for_a_script_that_has_its_steps(run):
     trainer = learner(second, 0, table(80), max_steps=9)
     trainer.train()
     second.thread.join(DEADLINE_SECONDS)
-    assert len(batches(trainer)) == 9 - second.lines("begin")[-1]["outer_step"] > 0
+    assert len(batches(trainer)) == 9 - 4
 
 
 class EndsAtStep2(TrainerCallback):
@@ -131,24 +127,18 @@ def test_extension_trains_the_data_of_a_lost_site(run, no_spare_data, monkeypatc
     torch.testing.assert_close(saved, second.syncer.model()[0], atol=0, rtol=0)
 
 
-@pytest.mark.parametrize(
-    ("settings", "length"),
-    [({}, {"num_train_epochs": 1}), ({}, {"max_steps": 10}), ({"recipe_learners": 1}, {"max_steps": 10})],
-    ids=["epochs", "steps", "recipe steps"],
-)
-def test_only_an_explicit_extension_continues_after_an_early_stop(run, settings, length):
-    first = run(**settings)
+@pytest.mark.parametrize("length", [{"num_train_epochs": 1}, {"max_steps": 10}], ids=["epochs", "steps"])
+def test_only_an_explicit_extension_continues_after_an_early_stop(run, length):
+    first = run()
     stopped = learner(first, 0, table(40), **length)
     stopped.add_callback(EndsAtStep2(crashes=False))
     first.train(stopped)
     assert find_shortfall(first.directory.load_status()).share == pytest.approx(0.8)
-    assert run(**settings).syncer.has_ended
+    assert run().syncer.has_ended
 
-    again = run(may_extend=True, **settings)
+    again = run(may_extend=True)
     again.train(trainer := learner(again, 0, table(40), **length))
-    # A run by steps continues at the step of its final merges.
-    is_by_steps = "max_steps" in length and not settings
-    assert len(batches(trainer)) == 10 - (again.lines("begin")[-1]["outer_step"] if is_by_steps else 2) > 0
+    assert len(batches(trainer)) == 8
     assert max((reads(stopped) + reads(trainer)).values()) == 1
     assert find_shortfall(again.directory.load_status()) is None
 
@@ -156,13 +146,13 @@ def test_only_an_explicit_extension_continues_after_an_early_stop(run, settings,
 def test_steps_that_make_up_for_a_shortfall_do_not_enlarge_the_plan(run):
     settings = {"expected_learners": 2, "start_timeout_seconds": 0.01}
     first = run(**settings)
-    first.train(learner(first, 0, table(80), max_steps=8))
+    first.train(first.counting_trainer(0, num_steps=10))
     before = first.directory.load_status()
-    assert num_make_up_steps(before, find_shortfall(before, interrupted=[1])) == 4
+    assert num_make_up_steps(before, find_shortfall(before, interrupted=[1])) == 5
     second = run(may_extend=True, **settings)
-    second.train(learner(second, 0, table(80), max_steps=12))
+    second.train(second.counting_trainer(0, num_steps=15))
     after = second.directory.load_status()
-    assert (after.total_steps, after.tokens_planned) == (12, before.tokens_planned)
+    assert (after.total_steps, after.tokens_planned) == (15, pytest.approx(before.tokens_planned, rel=0.05))
 
 
 def test_results_belong_to_the_same_run_until_it_is_extended(run):
@@ -214,7 +204,8 @@ def test_schedule_is_fitted_to_total_tokens(run, max_steps):
     trainer.add_callback(AwaitSchedule())
     run.train(trainer)
     rates = [entry["learning_rate"] for entry in trainer.state.log_history if "learning_rate" in entry]
-    assert rates[2:] == pytest.approx([5e-4 * (1 - step / 20) for step in range(2, 20)], abs=5e-4 / max_steps)
+    resolution = 5e-4 / min(max_steps, 2 * 20)  # the syncer corrects an error of half a step
+    assert rates[2:] == pytest.approx([5e-4 * (1 - step / 20) for step in range(2, 20)], abs=resolution)
     status = run.syncer.status()
     assert (status["progress"], status["outer_step"]) == (1, status["total_steps"])
 

@@ -48,7 +48,7 @@ def test_learning_rate_follows_the_global_step(tmp_path, scripted, kind, options
 def test_warmup_and_decay_keep_their_steps_with_more_learners(num_learners):
     spec = DataSpec("data", "random", 800, 1, num_epochs=1)
     num_steps = 800 // num_learners
-    schedules = [Schedule(progress=step / num_steps, decay_share=20 / num_steps) for step in range(num_steps)]
+    schedules = [Schedule(progress=step / num_steps, recipe_steps=num_steps) for step in range(num_steps)]
     steps = [
         by_epochs(schedule, spec, global_step=step, phases=(10, 20)).schedule_step
         for step, schedule in enumerate(schedules)

@@ -2,6 +2,7 @@
 
 import copy
 import json
+import math
 import re
 import shlex
 import shutil
@@ -94,13 +95,14 @@ def assert_equal(found, expected):
 
 
 class AtStep(TrainerCallback):
-    """Calls a function after the evaluation and the checkpoint of a step."""
+    """Calls a function after the evaluation and the checkpoint of a step, or of the first after it."""
 
     def __init__(self, step, function):
         self._step, self._function = step, function
 
     def on_save(self, args, state, control, **kwargs):
-        if state.global_step == self._step:
+        if state.global_step >= self._step:
+            self._step = math.inf
             self._function()
 
 
@@ -214,9 +216,13 @@ def test_script_ends_with_a_model_after_a_cleanup(run, deleted, caplog):
     best = crash_both(run(), [0.9])
     weights = weights_in(best)
     second = run()
-    trainer = selecting(second, [], AtStep(2, lambda: shutil.rmtree(best.parent / deleted, ignore_errors=True)))
-    second.train(trainer)
     is_lost = deleted == "_best"
+
+    def clean_up():
+        for path in (best.parent / deleted, *[best] * is_lost):
+            shutil.rmtree(path, ignore_errors=True)
+
+    second.train(trainer := selecting(second, [], AtStep(2, clean_up)))
     assert_equal(trainer.model.state_dict(), second.syncer.model()[0] if is_lost else weights)
     assert len(exported_by(caplog.text)) == is_lost
 

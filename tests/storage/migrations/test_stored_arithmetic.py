@@ -36,7 +36,8 @@ def test_run_with_the_default_rule_of_its_release_continues_with_the_present_one
         assert config.weight_decay_exponent == stored.get("weight_decay_exponent", 0)
         assert config.is_automatic("wire_format") == ("not_given" in stored)
     if "not_given" in stored:
-        assert given_settings(resumed) == {"num_fragments": 4, "sync_every": 8, "expected_learners": 2, "num_shards": 2}
+        learners = {"expected_learners": 2, "recipe_learners": 2}
+        assert given_settings(resumed) == {"num_fragments": 4, "sync_every": 8, "num_shards": 2, **learners}
     assert migrate_settings(config_to_dict(resumed)) == config_to_dict(resumed)
 
 

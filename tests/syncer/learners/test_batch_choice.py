@@ -8,7 +8,6 @@ import pytest
 from tools.simulate.test_virtual_run import Counting
 
 from hf_diloco import SyncerConfig
-from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.messages import Notice
 from hf_diloco.protocol.schedule import StepSpec
@@ -28,10 +27,11 @@ class Run(VirtualRun):
 
     def __init__(self, *steps, data=None, **settings):
         self.steps, self.lines, self.notices = list(steps), [], []
-        config = SyncerConfig(recipe_learners=1, total_steps=NUM_STEPS, num_fragments=1, sync_every=8, **settings)
+        config = SyncerConfig(total_steps=NUM_STEPS, num_fragments=1, sync_every=8, **settings)
         speeds = [Speed(step_seconds=(step.num_examples or 8) / 8, link_seconds=0.001) for step in steps]
         starts = [0.1 * index for index in range(len(steps))]
-        super().__init__(config, [Counting() for _ in steps], speeds, self._keep_line, data=data, start_seconds=starts)
+        models = [Counting() for _ in steps]
+        super().__init__(config, models, speeds, self._keep_line, data=data, shares_steps=True, start_seconds=starts)
 
     def _keep_line(self, kind, **fields):
         self.lines.append({"kind": kind, **fields})
@@ -76,11 +76,6 @@ def test_stated_batch_holds_although_a_small_learner_connects_first():
     ((learner_ids, text),) = run.notices
     assert learner_ids == [0]
     assert "the recipe's batch is 8, from --recipe-batch-size" in text
-
-
-def test_stated_batch_needs_a_recipe():
-    with pytest.raises(ConfigError, match="needs a run with a recipe"):
-        SyncerConfig(recipe_batch_size=8)
 
 
 @pytest.mark.parametrize("settings", [{}, {"recipe_batch_size": 8}])

@@ -4,13 +4,10 @@ from dataclasses import replace
 from itertools import pairwise
 
 import pytest
-from support.run_positions import position_at
 from tools.simulate.test_virtual_run import Counting
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol.data_records import DataSpec
-from hf_diloco.protocol.length import Unit
-from hf_diloco.protocol.schedule import TrainingSpec
 from hf_diloco.protocol.syncer.membership.member_states import Connection
 from hf_diloco.tools.simulate.virtual_network import Speed
 from hf_diloco.tools.simulate.virtual_run import VirtualRun
@@ -81,18 +78,6 @@ def test_learner_that_has_guessed_the_end_continues_when_the_syncer_returns():
     finish(run)
     assert len(model.steps) >= 90
     assert run.syncer.ledger.tokens_merged == pytest.approx(1000, abs=10)
-
-
-def test_final_decay_takes_its_steps_on_fewer_learners():
-    (model, _), run = start(1.0, 1.0, total_tokens=1200)
-    run.run_spec.hello = replace(run.run_spec.hello, training=TrainingSpec(decay_steps=20))
-    run.at(35, lambda: run.crash(1, 1e6))
-    finish(run)
-    steps = [
-        position_at(one, step, unit=Unit.TOKENS, num_script_steps=500, phases=(0, 20)).schedule_step
-        for one, step in zip(model.schedules, model.steps, strict=True)
-    ]
-    assert steps[-21:] == [480, *range(480, 500)]
 
 
 def test_schedule_by_epochs_follows_the_data_of_all_learners():

@@ -1,4 +1,4 @@
-"""Tests for the notices about the batch of a run, with and without `--recipe-learners`."""
+"""Tests for the notice about the batch of a run."""
 
 import io
 import re
@@ -10,15 +10,6 @@ from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.monitoring.display import Display
 
 pytestmark = pytest.mark.fast
-
-
-def test_combined_batch_is_explained_once_when_a_second_learner_works():
-    output = io.StringIO()
-    with Display(Console(file=output, width=1000), explains_batch=True) as display:
-        for batch_tokens in [], [512], [512, 1024], [512, 1024, 512]:
-            display.update(Status(state="training", batch_tokens=batch_tokens))
-    assert output.getvalue().count("--recipe-learners 1") == 1
-    assert "about 1,536 tokens instead of 512" in output.getvalue()
 
 
 def test_batch_of_a_recipe_is_printed_when_it_is_settled_and_when_it_changes():

@@ -180,7 +180,7 @@ def test_rollback_counts_no_token_as_both_lost_and_undone(is_retired):
 @pytest.mark.parametrize(("steps", "trained", "is_short"), [(60, 1000, True), (100, 1400, False), (60, 600, False)])
 def test_summary_says_when_losses_left_the_run_short(steps, trained, is_short):
     hello = Hello(incarnation="a", host="", shapes=(("w", (4,)),), constants_digest="", total_steps=150,
-                  num_shards=None, library_version="", global_step=0, held=())  # fmt: skip
+                  steps_from_epochs=True, num_shards=None, library_version="", global_step=0, held=())  # fmt: skip
     ledger = Ledger(1)
     ledger.begin(50)
     ledger.add_merge(

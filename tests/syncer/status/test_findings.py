@@ -41,14 +41,11 @@ def test_summary_and_report_begin_with_what_was_left_out_and_agree_on_the_payoff
     summary = progress_lines(FINISHED, status, seconds=20)
     assert summary[0].startswith("The run has finished after 0:02:40")
     assert summary[1] == "The dataset of learner 1 was left out: none of its examples were merged."
-    assert summary[3:5] == [
-        "Merged work of learners 0, 1: 25%, 75%",
-        "The run took 0:02:40; the fastest learner (1) alone would need about 0:03:20, plus evaluations and outages",
-    ]
+    assert summary[3] == "Merged work of learners 0, 1: 25%, 75%"
     timeline = Timeline().read(lines(2, 5))
     timeline.use_totals_of(status)
     top = page(timeline, "run").partition('<div class="numbers">')[0]
-    for text in ("trained for 0:02:40", summary[1], *summary[3:5], "merged only 2.5 times"):
+    for text in ("trained for 0:02:40", summary[1], summary[3], "merged only 2.5 times"):
         assert escape(text) in top
 
 
@@ -133,22 +130,6 @@ def test_next_syncer_counts_an_outage_but_not_a_stop(tmp_path, monkeypatch, endi
     second.resume(Status(), 0)
     second.start(10)
     assert (second.read(20, []), second.stopped_seconds) == expected
-
-
-@pytest.mark.parametrize(
-    ("fields", "host", "computing", "is_estimated"),
-    [
-        ({}, "b", 0.91, True),
-        ({}, "b", 0.89, False),
-        ({}, "a, pid 2", 1.0, False),
-        ({"recipe_batch_size": 8}, "b", 1.0, False),
-    ],
-)
-def test_one_machine_is_estimated_only_from_a_speed_that_it_would_have_alone(fields, host, computing, is_estimated):
-    status = status_of(**fields)
-    status.learners[0].host = "a, pid 1"
-    status.learners[1].host, status.learners[1].computing = host, computing
-    assert ("alone would need" in payoff_lines(status)[-1]) is is_estimated
 
 
 def test_summary_and_report_name_bad_data_and_faulty_learners():

@@ -40,7 +40,7 @@ class Wandering:
 
     def begin_step(self, global_step):
         self._size = self._sizes[global_step * len(self._sizes) // (NUM_STEPS + 1)]
-        self.factors.append(self.schedule.rate_factor)
+        self.factors.append(self.schedule.damping_factor)
 
     def end_step(self):
         length = self._size * self.factors[-1] * self.values.square().mean().sqrt() / math.sqrt(INTERVAL)
@@ -66,7 +66,8 @@ class Wandering:
 
 class Run(VirtualRun):
     def __init__(self, *sizes, num_learners=4, step_seconds=1.0, stands_for=None, model=(), **settings):
-        config = SyncerConfig(**{"total_steps": NUM_STEPS, "sync_every": INTERVAL, "num_fragments": 2} | settings)
+        defaults = {"total_steps": NUM_STEPS, "sync_every": INTERVAL, "num_fragments": 2}
+        config = SyncerConfig(**defaults | settings, recipe_learners=num_learners)
         models = [Wandering(seed, sizes, **dict(model)) for seed in range(num_learners)]
         self.models = models
         self.factors = models[0].factors

@@ -65,6 +65,6 @@ def test_same_simulation_runs_once_the_recipe_is_omitted(tmp_path):
     cluster, path = Cluster(**STORMY, **SHORT), tmp_path / "tape.jsonl"
     config = replace(CONFIG, total_steps=8)
     with pytest.raises(ConfigError, match="Omit --recipe-learners"):
-        list(run_on_tape(cluster, replace(config, recipe_learners=1), path))
+        list(run_on_tape(cluster, replace(config, recipe_learners=2), path))
     list(run_on_tape(cluster, config, path))
     assert any(line["kind"] == "round" for line in read_tape(path))

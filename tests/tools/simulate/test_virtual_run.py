@@ -164,7 +164,8 @@ def test_many_learners_merge_more_often_unless_they_train_an_adapter():
         virtual.run()
         return virtual.participants.total()
 
-    assert num_merges(2) == num_merges(6, ["weight"]) < num_merges(6)
+    assert num_merges(2) < num_merges(6) < num_merges(10)
+    assert num_merges(2, ["weight"]) == num_merges(10, ["weight"])
 
 
 def test_jitter_depends_only_on_the_seed():

@@ -23,7 +23,9 @@ def join(world, model, record="", *, learner_id=0, **settings):
     world.models[learner_id] = model
     plugin = DiLoCoPlugin(syncer="in-process:1", learner_id=learner_id, **settings)
     link = world.hub.connect(learner_id, incarnation=str(id(model)))
-    learner = Leader(ModelParameters(model), plugin, total_steps=STEPS, link=link, work_record=record)
+    learner = Leader(
+        ModelParameters(model), plugin, total_steps=STEPS, steps_from_epochs=True, link=link, work_record=record
+    )
     assert learner.join()
     return learner
 

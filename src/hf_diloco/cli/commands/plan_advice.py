@@ -56,10 +56,6 @@ def commands(forecast: Forecast) -> str:
     if not spans_nodes:
         launch = _command("launch", "--num-learners", str(needs.num_learners), *ranks, *as_flags(settings), "train.py")
         lines += ["Or start everything with one command:", launch]
-    if forecast.suggests_recipe:
-        lines.append(
-            "--recipe-learners 1 assumes that the script's batch, rate and length were chosen for one learner."
-        )
     return "\n".join(lines)
 
 

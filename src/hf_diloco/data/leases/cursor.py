@@ -33,7 +33,7 @@ _LEAD_SECONDS = 2.0  # seconds of training data that a learner keeps leased; it 
 _LEAD_ROUND_TRIPS = 6
 _MIN_LEAD_STEPS = 4
 _FIRST_LEAD_STEPS = 16
-# Until its speed is known, a learner holds at most this share of a recipe, because a slow one would leave more unread.
+# Until its speed is known, a learner holds at most this share of a run by steps. A slow one would leave more unread.
 _MAX_FIRST_SHARE = 0.1
 _MAX_LEAD_STEPS = 1024
 _POLL_SECONDS = 0.1  # between requests of a learner that is out of data
@@ -302,12 +302,15 @@ class DataCursor:
 
     def _outlook(self, progress: LearnerState) -> Outlook:
         lead_steps = _FIRST_LEAD_STEPS
+        recipe_steps = progress.welcome.recipe_steps if progress.welcome else None
         if self.num_steps:
             seconds = max(_LEAD_SECONDS, _LEAD_ROUND_TRIPS * self._round_trip_seconds)
             lead_steps = min(max(math.ceil(seconds / progress.report().step_seconds), _MIN_LEAD_STEPS), _MAX_LEAD_STEPS)
-        elif recipe_steps := progress.schedule.recipe_steps:
+        elif recipe_steps:
             lead_steps = min(max(int(_MAX_FIRST_SHARE * recipe_steps), _MIN_LEAD_STEPS), lead_steps)
-        steps_left = max(progress.clock.total_steps - progress.clock.global_step, 1)
+        steps_left = progress.steps_left
+        if recipe_steps:  # it is only an estimate
+            steps_left = max(steps_left, _MIN_LEAD_STEPS)
         num_new = self._num_read - self._num_read_at_request
         return Outlook(lead_steps, steps_left, size_of(self._allotted), num_new, progress.report().step_seconds)
 

@@ -264,7 +264,6 @@ class AttachedLoop:
                 self.training = start()  # The run may have begun without the frozen parameters.
         self._checkpoints.protect(self._accelerator, self.training.member)
         atexit.register(self._at_exit)
-        self.training.contract.check_start()
         return True
 
     @uncompiled

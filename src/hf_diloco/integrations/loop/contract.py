@@ -69,20 +69,6 @@ class Contract:
         self._last_pass = 0
         self._has_loaded = self.is_broken = False
 
-    def check_start(self) -> None:
-        """Ask for a new run's length if it is in doubt. A single learner trains the same model under each reading."""
-        length = self._session.setup.length
-        if not (self.is_inferred and self.starts_with_run):
-            return
-        # With a recipe, the learners share steps as they share epochs.
-        if length.may_be_steps and not self._session.member.learner.has_recipe and self._session.member.has_peers():
-            self._reject(
-                f"the scheduler is built for {length.total_steps} steps, which may or may not mean {length.num_epochs} "
-                f"epochs. Start a new run with `--total-steps {length.total_steps}` if each learner should take that "
-                f"many steps, or with `--epochs {length.num_epochs}` if the learners should share the epochs. "
-                + SET_LENGTH
-            )
-
     def check_step(self, pass_number: int, reading: list[Any]) -> None:
         """Check an optimizer step before it is taken. ``reading`` holds the dataloaders that are being read."""
         self._num_passes += pass_number != self._last_pass

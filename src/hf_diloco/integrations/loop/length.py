@@ -7,9 +7,9 @@ Any other number makes a run of that many steps.
 
 The number can have other readings: a budget of steps may be a whole number of passes by chance, and many diffusers
 scripts count batches instead of optimizer steps. If an option of the script, such as `--max_train_steps` or
-`--num_epochs`, has the value of one of these readings, that reading is used. Otherwise, a new run with several learners
-asks whether steps or epochs are meant. Whether the script counts batches shows only when it ends, so the learners load
-the global model after the epoch that would then be the last.
+`--num_epochs`, has the value of one of these readings, that reading is used. Otherwise epochs are assumed, which the
+learners share as they would share steps. Whether the script counts batches shows only when it ends, so the learners
+load the global model after the epoch that would then be the last.
 
 The length (`T_max` or `total_iters`) of PyTorch's `CosineAnnealingLR`, `PolynomialLR`, or a `LinearLR` that decays
 to 0, could mean steps or epochs. hf-diloco therefore uses that length only if it equals the number of steps in a
@@ -32,8 +32,6 @@ from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.schedules import declared_steps, unwrap
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 
-_ROUND_STEPS = 10
-
 
 @dataclass(frozen=True)
 class Length:
@@ -43,7 +41,6 @@ class Length:
         total_steps: The number of optimizer steps. If ``num_epochs`` is set, this is computed for a single learner.
         num_epochs: The number of passes over the training set by all learners together.
         is_inferred: Whether the length was inferred from the scheduler. If True, the syncer's setting takes precedence.
-        may_be_steps: Whether the epochs are so short that they may divide a round number of steps by chance.
         epochs_by_batches: The number of epochs if the script has counted batches instead of optimizer steps, or None
             if that reading is ruled out.
     """
@@ -51,7 +48,6 @@ class Length:
     total_steps: int | None = None
     num_epochs: float | None = None
     is_inferred: bool = False
-    may_be_steps: bool = False
     epochs_by_batches: int | None = None
 
 
@@ -106,9 +102,7 @@ def _length_of(accelerator: Accelerator, dataloader: Any, scheduler: Any) -> Len
         num_epochs = num_epochs or _rounded_epochs(accelerator, dataloader, steps)
     if num_epochs:
         per_epoch = steps_per_epoch(accelerator, dataloader) or 0
-        is_round = steps % (_ROUND_STEPS * per_update) == 0
-        may_be_steps = is_round and per_epoch < min(num_epochs, _ROUND_STEPS) and num_epochs != own_epochs
-        length = Length(num_epochs * per_epoch, num_epochs, is_inferred=True, may_be_steps=may_be_steps)
+        length = Length(num_epochs * per_epoch, num_epochs, is_inferred=True)
         if accumulation > 1 and by_batches and num_epochs not in (own_epochs, *by_batches):
             return replace(length, epochs_by_batches=by_batches[0])
         return length

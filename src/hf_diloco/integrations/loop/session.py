@@ -125,7 +125,7 @@ class LoopSession:
                 self.reseed(setup.dataloader)
             if setup.accelerator is not None:
                 self._hooks.callback(around_steps(inner_optimizer(setup.optimizer), after=self._count_update))
-            if member.learner.has_recipe and member.feed is not None:
+            if member.feed is not None:
                 self.accumulation = DividedAccumulation(
                     setup.accelerator, setup.optimizer, member, self.observed, self.budget, self._hooks
                 )

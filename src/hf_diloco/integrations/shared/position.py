@@ -1,7 +1,7 @@
 """Converts between a checkpoint and a position in the run, for both Trainer and Accelerate loops.
 
 A checkpoint's position is a JSON object. A learner's checkpoint has ``global_step``, ``run_key``, the ``from_step`` at
-which it first joined and, if the data is distributed, ``position`` and ``bookmark``. A run with a recipe adds
+which it first joined and, if the data is distributed, ``position`` and ``bookmark``. A run with known steps adds
 ``recipe_step`` and ``recipe_batch_size``. One from plain training has ``global_step``, and either ``epochs_done`` or
 ``num_ranks``. ``work`` is described in ``learner.work_record``.
 
@@ -58,7 +58,7 @@ def _recipe_entries(member: Membership) -> dict[str, Any]:
 
 
 def take_recipe_position(saved: dict[str, Any]) -> RecipePosition | None:
-    """Remove and return :func:`recipe_position`, so that a run without a recipe does not save an outdated one."""
+    """Remove and return :func:`recipe_position`, so that a run whose steps are unknown saves no outdated one."""
     position = recipe_position(saved)
     if position is not None:
         del saved["recipe_step"], saved["recipe_batch_size"]

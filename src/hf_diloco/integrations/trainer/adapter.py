@@ -79,7 +79,7 @@ class TrainerAdapter:
         self._callback = weakref.ref(callback)
         self._plugin = plugin
         self._distributes = distributes
-        self._num_epochs = 0  # that the script asks for, if the data is distributed
+        self._num_epochs = 0  # that the script asks for, if the run decides when they end
         self._session: TrainerSession  # exists while `member` is set
         self._outputs: Outputs  # from the first train() call on
         self._hooks = Hooks()  # of the current train() call
@@ -460,8 +460,10 @@ class TrainerAdapter:
     def _set_initial_training_values(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         prepare_arguments(self.trainer, self._plugin, distributes=self._distributes)  # the script may have changed them
         values = original(*args, **kwargs)
-        self._num_epochs = values[0] if self._distributes else 0
-        return (UnboundedEpochs(values[0]), *values[1:]) if self._distributes else values
+        # A learner that counts the epochs of its own data ends with them. Any other may have to make up for the rest.
+        follows_run = self._distributes or self.trainer.args.max_steps > 0
+        self._num_epochs = values[0] if follows_run else 0
+        return (UnboundedEpochs(values[0]), *values[1:]) if follows_run else values
 
     def _evaluate_for_syncer(self) -> tuple[float, float] | None:
         requests = dict(vars(self.trainer.control))

@@ -98,7 +98,7 @@ class TrainerData:
         self._has_stepped = False
         self._num_own_steps = trainer.args.max_steps if trainer.args.max_steps > 0 else trainer.state.max_steps
         self._batch_counter = BatchCounter()
-        self._loss = DividedLoss(trainer, member.division, hooks) if member.learner.has_recipe else None
+        self._loss = DividedLoss(trainer, member.division, hooks)
         self._num_taken_steps = trainer.state.global_step
         self._first_accumulation = int(trainer.args.gradient_accumulation_steps)
 
@@ -138,9 +138,8 @@ class TrainerData:
                 return [], None
             batches.append(batch._replace(inputs=own_part(self._trainer, batch.inputs)))
         inputs, num_items = original((batch.inputs for batch in batches), len(batches), *args, **kwargs)
-        self._num_batches, self._untrained = len(inputs), deque(batches)
-        if self._loss is not None:
-            self._num_batches, num_items = self._loss.begin_step(batches, num_items, mean_batches)
+        self._untrained = deque(batches)
+        self._num_batches, num_items = self._loss.begin_step(batches, num_items, mean_batches)
         # Put the padding first, because only the last backward pass of a step reduces the gradients across ranks.
         return [_empty_like(inputs[0]) for _ in range(num_batches - len(inputs))] + inputs, num_items
 
@@ -149,8 +148,7 @@ class TrainerData:
         self._trainer.current_gradient_accumulation_steps = self._num_batches
         if isinstance(inputs, _NoBatch):
             return torch.zeros((), device=self._trainer.args.device)
-        if self._loss is not None:
-            self._loss.batch = self._untrained.popleft() if self._untrained else None
+        self._loss.batch = self._untrained.popleft() if self._untrained else None
         try:
             loss = original(model, inputs, *args, **kwargs)
         except Exception as error:
@@ -159,7 +157,7 @@ class TrainerData:
             may_shrink = self._trainer.args.auto_find_batch_size and source.batch_size > source.num_ranks
             self._feed.fail(error, is_expected=may_shrink and should_reduce_batch_size(error))
             raise
-        return self._loss.logged(loss) if self._loss else loss
+        return self._loss.logged(loss)
 
 
 def _empty_like(inputs: Any) -> _NoBatch:

@@ -116,6 +116,12 @@ class Position:
         return self._plan.spec.steps_until(self.length) if self.is_by_epochs else self.num_planned_steps
 
     @property
+    def run_step(self) -> int:
+        """The step of the recipe that all learners have reached together."""
+        recipe_steps = self._schedule().recipe_steps
+        return round(min(self.share_of_steps, 1) * recipe_steps) if recipe_steps else self._clock.global_step
+
+    @property
     def schedule_step(self) -> int:
         """The step of the script's learning rate scheduler that matches the progress of the run."""
         schedule, total = self._schedule(), self.num_script_steps
@@ -124,7 +130,7 @@ class Position:
         if self.unit is Unit.RECIPE_STEPS:
             return round(schedule.progress * schedule.recipe_steps * schedule.stretch)
         if self.unit is Unit.TOKENS and total:
-            return min(self._with_phases(round(schedule.progress * total), total, schedule.progress), total - 1)
+            return min(self._with_phases(round(schedule.progress * total), total), total - 1)
         return round(self._clock.global_step * schedule.stretch)
 
     @property
@@ -160,10 +166,10 @@ class Position:
         by_hand = self.num_by_hand
         # The only learner repeats the rates of the steps that it has lost.
         if schedule.num_datasets or schedule.recipe_steps or self._clock.global_step * by_hand < step:
-            step = by_hand * self._with_phases(step // by_hand, total // by_hand, reached / self.length)
+            step = by_hand * self._with_phases(step // by_hand, total // by_hand)
         return max(min(step, total - 1), 0)
 
-    def _with_phases(self, step: int, total: int, share: float) -> int:
+    def _with_phases(self, step: int, total: int) -> int:
         """Give each phase its number of global or recipe steps, as under DDP. The rest makes up the difference."""
         schedule = self._schedule()
         warmup_steps, decay_steps = self.phases
@@ -175,9 +181,6 @@ class Position:
             global_step *= schedule.step_examples / (self._own.step_size * self.num_by_hand)
         if global_step <= warmup_steps:
             return int(global_step)
-        if decay_steps and schedule.decay_share:  # the rate is constant between the two phases
-            share_left = min((1 - share) / schedule.decay_share, 1)
-            return total - round(share_left * decay_steps)
         rate = step / global_step  # steps of the scheduler per global step
         warmed_up_at, decays_at = rate * warmup_steps, total - rate * decay_steps
         if step >= decays_at:

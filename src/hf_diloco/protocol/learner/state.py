@@ -13,6 +13,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from enum import Flag, auto
@@ -136,6 +137,16 @@ class LearnerState:
     def schedule(self) -> Schedule:
         """The schedule that was applied last."""
         return self._hello.schedule[0] if self._hello.schedule else Schedule()
+
+    @property
+    def steps_left(self) -> int:
+        """The steps that the run is expected to have left for this learner, and at least one."""
+        num_steps = self.clock.total_steps - self.clock.global_step
+        schedule, at_step = self._hello.schedule or (Schedule(), 0)
+        if self.welcome is not None and self.welcome.recipe_steps and schedule.progress_per_step:
+            share_left = 1 - schedule.after(self.counters.steps - at_step).progress
+            num_steps = math.ceil(share_left / schedule.progress_per_step)
+        return max(num_steps, 1)
 
     @property
     def step_spec(self) -> StepSpec:

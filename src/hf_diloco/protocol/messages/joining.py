@@ -121,7 +121,6 @@ class Welcome(Stamped):
     probe_bytes: int = 0  # The learner should send probes of this size.
     has_explicit_steps: bool = False  # `total_steps` was given, instead of inferred from epochs or a scheduler.
     recipe_steps: int | None = None  # The run trains this many steps of its recipe, and ends as one by tokens does.
-    has_recipe: bool = False  # The run has `recipe_learners`.
     has_peers: bool = False  # Other learners train the model too, so this one's parameters are not the global ones.
     wants_files: bool = False  # The learner should send its tokenizer, which is not the one that the run began with.
 

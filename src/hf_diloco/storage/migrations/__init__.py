@@ -6,6 +6,7 @@
 | ``settings`` | ``config.json``, and the settings in checkpoints and on the tape | ``storage/run_directory.py`` |
 | ``events`` | The lines of the event tape | ``storage/events.py`` |
 | ``arithmetic`` | Nothing, but names the release that replays an old tape | ``tools/simulate/recording.py`` |
+| ``recipe`` | A run without a recipe | ``checkpoints`` |
 | ``runs``, ``scores`` | What needs the other files of a run | ``storage/saved_run.py`` |
 | ``directory`` | The small files of a run directory | Their readers |
 | ``learner_checkpoints`` | Our entries in Trainer's checkpoints | ``integrations/trainer/`` |

@@ -5,12 +5,16 @@ The checkpoints of other syncer shards have never changed, and neither has the j
 
 from __future__ import annotations
 
+import contextlib
+import json
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from hf_diloco.storage.migrations.chain import FIRST_FORMAT, Record, Step, migrate
+from hf_diloco.storage.migrations.recipe import add_recipe, set_recipe_learners
 from hf_diloco.storage.migrations.scores import scores_in
 from hf_diloco.storage.migrations.settings import migrate_settings
 
@@ -22,6 +26,18 @@ def migrate_checkpoint(index: Mapping[str, Any]) -> Record:
         return meta
     meta["terms"] = {**meta["terms"], "config": migrate_settings(meta["terms"]["config"])}
     return migrate(meta, STEPS, index.get("run_format", FIRST_FORMAT))
+
+
+def with_recipe_learners(settings: Record, checkpoints: Path) -> Record:
+    """Complete the settings of a run without a recipe with the number of learners that its latest checkpoint gets."""
+    settings = dict(settings)
+    for path in sorted(checkpoints.glob("step-*/checkpoint.json"), reverse=True):
+        if settings.get("recipe_learners") is not None:
+            break
+        with contextlib.suppress(OSError, ValueError, KeyError):  # a resume skips a damaged checkpoint too
+            stored = migrate_checkpoint(json.loads(path.read_bytes()))["terms"]["config"]
+            set_recipe_learners(settings, stored["recipe_learners"])
+    return settings
 
 
 def _convert_first_checkpoints(meta: Record) -> None:
@@ -84,4 +100,5 @@ STEPS = (
     Step(9, _name_datasets_of_losses),
     Step(12, _join_scores),
     Step(13, _forget_traits_of_stages),
+    Step(13, add_recipe),
 )

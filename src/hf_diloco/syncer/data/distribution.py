@@ -132,8 +132,6 @@ class Distribution:
             )
         )
         others = [who for who in self._ledger.state.datasets[spec.dataset].learner_ids if who != learner_id]
-        if is_new and len(others) == 1 and (warning := self._epochs_given_as_steps(spec)):
-            self._tape.warn(warning, sorted([*others, learner_id]))
         case = f"shares its dataset with learners {others}" if others else "is so far the only reader of its dataset"
         logger.info("[syncer] Learner %d %s (%s).", learner_id, case, describe_dataset(spec))
         self._bad_data.skip_confirmed(self._ledger)
@@ -317,27 +315,6 @@ class Distribution:
             )
         epochs = dict(enumerate(self._ledger.file_epochs(spec.dataset)))
         return spec._replace(shards=files._replace(epochs=tuple(epochs.get(one, 0) for one in files.component_numbers)))
-
-    def _epochs_given_as_steps(self, spec: DataSpec) -> str | None:
-        """Return a warning if ``max_steps`` seems to be derived from an epoch count that assumes a single learner.
-
-        Some frameworks, such as Axolotl, do this conversion, which makes N learners train N times as many epochs.
-        """
-        steps = self._run_spec.hello.total_steps
-        if self._run_spec.hello.steps_from_epochs or steps != self._run_spec.length.amount:
-            return None
-        if not steps or not spec.epoch_size or self._run_spec.config.recipe_learners:
-            return None
-        per_epoch = spec.epoch_size / spec.step_size
-        epochs = round(steps / per_epoch)
-        # With more epochs than steps per epoch, a match is likely to be a coincidence.
-        if not 1 <= epochs < per_epoch or not epochs * math.floor(per_epoch) <= steps <= epochs * math.ceil(per_epoch):
-            return None
-        return (
-            f"max_steps={steps} equals {epochs} epoch{'s' * (epochs > 1)} of one learner, but every learner takes up "
-            f"to that many steps, so N learners train up to N times as many epochs. To train {epochs} in total, start "
-            f"a new run with --epochs {epochs}."
-        )
 
     def record_merge(self, merge: events.Round) -> None:
         """Mark the examples of a merge as trained. Call this after the merge is recorded on the event tape."""

@@ -85,7 +85,7 @@ def script_facts(run_spec: RunSpec) -> dict[str, str]:
     if training is not None and training.peak_rates:
         rate = training.peak_rates[0] * run_spec.config.lr_scale
         facts["inner optimizer"] = f"{training.optimizer_label or training.optimizer}, peak learning rate {rate:g}"
-    if recipe is not None and recipe.is_known:
+    if recipe.is_known:
         counts_batches = run_spec.hello.data is not None and run_spec.hello.data.unit == "batches"
         facts["batches per step" if counts_batches else "batch size of the recipe"] = f"{recipe.size:,}"
     elif num_examples := run_spec.hello.step.num_examples * run_spec.hello.step.num_by_hand:

@@ -141,8 +141,8 @@ class Resumption:
         restore = history.ancestry.last("restore")
         if restore is not None and restore.incarnation > history.incarnation and not history.final:
             self.warnings.append(
-                f"The run was restored from its mirror at step {restore.outer_step:,}. Later merges are lost. Learners "
-                "that are still running keep their step, so a run by steps makes up for them only with a recipe."
+                f"The run was restored from its mirror at step {restore.outer_step:,}. Later merges are lost, and are "
+                "trained again unless the learners count the epochs of their own shards."
             )
         return history
 

@@ -24,7 +24,7 @@ class BatchChoice:
     """Keeps ``run_spec.recipe`` up to date, and records each change on the tape before a merge can depend on it.
 
     Args:
-        run_spec: The description of a run with ``recipe_learners``.
+        run_spec: The description of the run.
         recipe: Divides the batch among the learners.
         ledger: The run's counts.
         tape: The event tape.
@@ -34,7 +34,6 @@ class BatchChoice:
     def __init__(
         self, run_spec: RunSpec, recipe: Recipe, ledger: Ledger, tape: Tape, warn: Callable[[int, str], None]
     ) -> None:
-        assert run_spec.config.recipe_learners is not None
         self._recipe_learners = run_spec.config.recipe_learners
         self._run_spec = run_spec
         self._recipe = recipe
@@ -52,7 +51,6 @@ class BatchChoice:
 
     @property
     def _batch(self) -> RecipeBatch:
-        assert self._run_spec.recipe is not None
         return self._run_spec.recipe
 
     @property

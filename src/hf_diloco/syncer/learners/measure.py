@@ -7,7 +7,7 @@ import math
 from hf_diloco.protocol.length import Count, LoopSteps, Unit, WorkDone
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.saved_work import Work
-from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
+from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.ending.stages import RunPhase
 from hf_diloco.protocol.syncer.membership.member_states import Connection
 from hf_diloco.protocol.syncer.membership.members import Member
@@ -27,7 +27,7 @@ class Measure:
     """Reads the accounts and the data ledger, and passes the result to :meth:`Rounds.record_work`."""
 
     def __init__(
-        self, run_spec: RunSpec, rounds: Rounds, ledger: Ledger, data: Distribution, recipe: Recipe | None, now: float
+        self, run_spec: RunSpec, rounds: Rounds, ledger: Ledger, data: Distribution, recipe: Recipe, now: float
     ) -> None:
         self._recipe = recipe
         self._run_spec = run_spec
@@ -70,7 +70,7 @@ class Measure:
         if self._run_spec.num_epochs is not None:
             reader = self._data.state.readers.get(learner_id)
             return reader.mean_step_size if reader else 0.0
-        return self._recipe.count_per_step(learner_id) if self._recipe else 0.0
+        return self._recipe.count_per_step(learner_id)
 
     def advance(self, work: Work) -> None:
         """Count work that was trained as part of the run, and with it some that was trained apart from it."""
@@ -94,12 +94,8 @@ class Measure:
         extrapolated = Schedule(
             progress=length.share(done),
             progress_per_step=self._share_during_step(member) if member else 0.0,
-            # Until a speed is known, the decay has not begun.
-            decay_share=(self._run_spec.decay_share or math.ulp(1)) if self._decay_steps else 0.0,
         )
         position = length.position(done, extrapolated, is_paused=is_paused)
-        if self._recipe is None or self._run_spec.recipe is None:
-            return position
         if length.unit is Unit.RECIPE_STEPS and not position.progress_per_step:
             per_step = min(self._recipe.growth / length.amount, length.max_share_per_step)
             position = position._replace(progress_per_step=per_step)
@@ -136,7 +132,7 @@ class Measure:
     def _step_time_factor(self, member: Member) -> float:
         # The reported step time is a moving average, so it lags when a recipe changes the size of a step. Runs by
         # tokens or epochs need no correction, because they average that size in the same way.
-        if self._recipe is None or self._workload.length.unit is not Unit.RECIPE_STEPS:
+        if self._workload.length.unit is not Unit.RECIPE_STEPS:
             return 1.0
         return self._recipe.step_time_factor(member.learner_id)
 
@@ -152,7 +148,7 @@ class Measure:
         return float(length.amount) if length.unit is Unit.RECIPE_STEPS else 0.0
 
     def estimate(self, reporter: Member) -> None:
-        """Update the last step, and the beginning of the final decay, from the current speed of the learners."""
+        """Update the last step from the current speed of the learners."""
         run_spec = self._run_spec
         if self._workload.length.unit is Unit.STEPS:
             return
@@ -162,16 +158,6 @@ class Measure:
         share_left = 1 - self._workload.share()
         run_spec.estimated_steps = max(self._view.outer_step + math.ceil(round(share_left / per_step, 6)), 1)
         self._record(self._workload.recorded)
-        decay_share = min(self._decay_steps * per_step, share_left)
-        has_begun = share_left <= run_spec.decay_share  # a change would now make the rate jump
-        if not has_begun and not math.isclose(decay_share, run_spec.decay_share, rel_tol=LENGTH_TOLERANCE):
-            run_spec.decay_share = decay_share
-
-    @property
-    def _decay_steps(self) -> int:
-        """The global steps of the final decay. That of a recipe covers a number of examples instead."""
-        training = self._run_spec.hello.training
-        return training.decay_steps if training and self._recipe is None else 0
 
 
 def _raised_limit(count: Count, num_trained: float) -> float:

@@ -32,6 +32,7 @@ from hf_diloco.syncer.status.accounting import Ledger
 
 _MAX_SETTING_WARNINGS = 4
 _MAX_WARNINGS = 1000
+_MAX_UNSCALED_GROWTH = 1.5
 _Report = TypeVar("_Report", ms.Hello, ms.Progress)
 
 
@@ -61,8 +62,8 @@ class SharedProgress:
         self._links = links
         self._tape = tape
         config = run_spec.config
-        self.recipe = Recipe(config, rounds.members, run_spec.recipe) if run_spec.recipe else None
-        self._batch = BatchChoice(run_spec, self.recipe, ledger, tape, self._warn) if self.recipe else None
+        self.recipe = Recipe(config, rounds.members, run_spec.recipe)
+        self._batch = BatchChoice(run_spec, self.recipe, ledger, tape, self._warn)
         self._schedules = Schedules(config, rounds.members, self.recipe, rounds.damper)
         self.rate_limit = self._schedules.rate_limit
         self.measure = Measure(run_spec, rounds, ledger, data, self.recipe, time.monotonic())
@@ -73,6 +74,7 @@ class SharedProgress:
         self._apart: set[int] = set()  # before their current connection
         self._reported: dict[int, Work] = {}  # on the current connection
         self._ended_early: set[int] = set()  # learners that the user has been told about
+        self._unscaled: dict[int, str] = {}  # the optimizers that cannot follow the batch, by learner
         self._warned: deque[tuple[str, str]] = deque(maxlen=_MAX_WARNINGS)  # with the process, which may reconnect
 
     def join(self, learner_id: int, hello: ms.Hello, admission: Admission, run_key: str) -> None:
@@ -88,25 +90,18 @@ class SharedProgress:
                 f"The run begins from a checkpoint of step {hello.resumed_at:,}, but --total-tokens counts from 0, so "
                 "the learning rate schedule starts again. To continue it, start a new run without --total-tokens."
             )
-        if self.recipe is not None and not hello.step.is_scalable:
-            optimizer = hello.training.optimizer if hello.training else "unknown"
-            warnings.append(
-                "--recipe-learners scales plain Adam, AdamW and Muon, but not other optimizers or variants such as "
-                f"schedule-free Adam. The optimizer of learner {learner_id} ({optimizer}) keeps its settings. If the "
-                "learners cannot divide the batch, adjust the rate with --lr-scale."
-            )
+        if hello.training is not None and not hello.step.is_scalable:
+            self._unscaled[learner_id] = hello.training.optimizer
         for warning in (*warnings, *admission.warnings):
             self._warn(learner_id, warning)
         for advice in admission.advice:
             self._warn(learner_id, advice, is_advice=True)
-        if self._batch is not None:
-            self._batch.join(learner_id, hello.step)
+        self._batch.join(learner_id, hello.step)
         if hello.schedule is not None:
             schedule, at_step = hello.schedule
             self._tape.record(events.Scheduled(learner_id=learner_id, schedule=schedule, at_step=at_step))
         adaptation = admission.adaptation._replace(stretch=stretch_of(self._run_spec, hello))
-        if self.recipe is not None:
-            self.recipe.join(learner_id, hello.step, hello.schedule[0] if hello.schedule else None)
+        self.recipe.join(learner_id, hello.step, hello.schedule[0] if hello.schedule else None)
         self.measure.drift.forget(learner_id)
         self.measure.count(now)
         position = self.measure.position(None)
@@ -193,10 +188,9 @@ class SharedProgress:
     def forget(self, learner_id: int) -> None:
         """Forget a learner that has disconnected."""
         self._schedules.forget(learner_id)
-        if self.recipe is not None:
-            self.recipe.forget(learner_id)
-        if self._batch is not None:
-            self._batch.forget(learner_id)
+        self.recipe.forget(learner_id)
+        self._batch.forget(learner_id)
+        self._unscaled.pop(learner_id, None)
         self._ended_early.discard(learner_id)
         self._apart.discard(learner_id)
 
@@ -204,8 +198,7 @@ class SharedProgress:
         """Record the schedule that a learner now follows."""
         self._tape.record(events.Scheduled(learner_id=learner_id, schedule=message.schedule, at_step=message.at_step))
         self._schedules.acknowledge(learner_id, message)
-        if self.recipe is not None:
-            self.recipe.acknowledge(learner_id, message.schedule)
+        self.recipe.acknowledge(learner_id, message.schedule)
         member = self._view.members[learner_id]
         if member.activity in FINISHED:  # no later report would set its clock back
             self._send(learner_id, self._schedules.review(learner_id, Schedule(), time.monotonic()))
@@ -225,11 +218,11 @@ class SharedProgress:
         if report.step is not None and report.steps:
             self._observe(learner_id, report.step)
         self._count(learner_id, Work(report.steps, report.tokens, report.examples))
-        if self.recipe is not None:
-            self.recipe.record_steps(learner_id, report.steps)
-            self.recipe.review(self._view.outer_step)
-        if self._batch is not None and (advice := self._batch.take_growth_advice()):
+        self.recipe.record_steps(learner_id, report.steps)
+        self.recipe.review(self._view.outer_step)
+        if advice := self._batch.take_growth_advice():
             self._warn(*advice, is_advice=True)
+        self._advise_on_optimizer(learner_id)
         self.measure.estimate(member)
         position = self.measure.position(member)
         is_waiting = report.expects_end
@@ -242,14 +235,24 @@ class SharedProgress:
         self._warn_of_early_end(member)
         return actions
 
+    def _advise_on_optimizer(self, learner_id: int) -> None:
+        """Say once that an optimizer keeps its settings, if the combined batch is far from the recipe's."""
+        growth = self.recipe.growth
+        if learner_id in self._unscaled and max(growth, 1 / growth) > _MAX_UNSCALED_GROWTH:
+            advice = (
+                f"The combined batch is {growth:.2g} times the recipe's. Plain Adam, AdamW and Muon are scaled to make "
+                f"up for that, but the optimizer of learner {learner_id} ({self._unscaled.pop(learner_id)}) keeps its "
+                "settings. To adjust its rate, resume the run with --lr-scale."
+            )
+            self._warn(learner_id, advice, is_advice=True)
+
     def _observe(self, learner_id: int, step: StepSpec) -> None:
         """Follow the step that a learner takes."""
         first = self._run_spec.hello
         if learner_id == self._run_spec.learner_id and step.num_by_hand and not first.step.num_by_hand:
             self._run_spec.hello = replace(first, step=first.step._replace(num_by_hand=step.num_by_hand))
-        if self._batch is not None and self.recipe is not None:
-            self._batch.record_step(learner_id, step)
-            self.recipe.observe(learner_id, step)
+        self._batch.record_step(learner_id, step)
+        self.recipe.observe(learner_id, step)
 
     def take_data_report(self, learner_id: int, report: ms.DataReport) -> ms.DataReport:
         """Pass a report to the data distribution, which leases no more than the learner can deliver in time."""

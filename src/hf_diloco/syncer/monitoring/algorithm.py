@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from hf_diloco.algorithm.rules import rule_of
 from hf_diloco.core.given_settings import implied_settings
@@ -13,14 +13,11 @@ def announce_algorithm(config: SyncerConfig, message: Callable[..., None]) -> No
     """Pass a summary of the algorithm to ``message``, and a notice if one setting has changed others."""
     rules = "default merge and outer optimizer" if _rules(config) == _rules(SyncerConfig()) else _rules(config)
     message(f"Algorithm: {rules}; {_transfers(config)}.")
-    if config.recipe_learners is not None:
-        learners = "one learner" if config.recipe_learners == 1 else f"{config.recipe_learners} learners"
-        message(f"The learners share the batch and the length that the script has on {learners} (--recipe-learners).")
-        if config.recipe_learners > 1:
-            message(
-                f"A step therefore trains {config.recipe_learners} of the script's batches. If the script was tuned on "
-                "one machine, use --recipe-learners 1, however many machines join."
-            )
+    if config.recipe_learners > 1:
+        message(
+            f"The learners share the batch and the length that the script has on {config.recipe_learners} machines "
+            f"(--recipe-learners), so a step trains {config.recipe_learners} of its batches."
+        )
     if config.lr_scale != 1:
         message(f"The learning rate of all learners is multiplied by {config.lr_scale:g} (--lr-scale).")
     causes = [_flag(name) for name in OUTER_SETTINGS if name in given_settings(config)]
@@ -34,15 +31,6 @@ def announce_algorithm(config: SyncerConfig, message: Callable[..., None]) -> No
         if "weight_decay_exponent" in implied:
             notice += " A resume cannot change the scaling of the weight decay."
         message(notice, "yellow")
-
-
-def combined_batch_notice(batch_tokens: Sequence[int]) -> str:
-    """Explain what several learners, with these tokens in each step, do to a script without ``--recipe-learners``."""
-    return (
-        f"With {len(batch_tokens)} learners, the combined batch is about {sum(batch_tokens):,} tokens instead of "
-        f"{batch_tokens[0]:,}. If the script was tuned on one machine, start the run with --recipe-learners 1, which "
-        "shares its batch and its length among the learners."
-    )
 
 
 def _flag(name: str) -> str:

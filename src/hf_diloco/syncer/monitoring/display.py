@@ -16,7 +16,6 @@ from rich.table import Table
 from rich.text import Text
 
 from hf_diloco.storage.status_file import NO_SYNCER, OVER, Status, StatusLike, as_status
-from hf_diloco.syncer.monitoring.algorithm import combined_batch_notice
 from hf_diloco.syncer.monitoring.formatting import (
     MISSING,
     cells,
@@ -61,12 +60,11 @@ class Display:
     """Context manager that shows the status as a live table on a terminal, and as periodic log lines otherwise.
 
     If ``run_dir`` is given, the table's footer shows the command for adding a learner to that run. With
-    ``explains_batch``, it says once what the combined batch has become, or what the recipe's batch is.
+    ``explains_batch``, it says what the recipe's batch is.
     """
 
     def __init__(self, console: Console, run_dir: Path | None = None, *, explains_batch: bool = False) -> None:
         self.console = console
-        self._is_batch_notice_due = explains_batch
         self._explains_batch = explains_batch
         self._recipe_batch_size: int | None = None
         self._footer = (
@@ -99,9 +97,6 @@ class Display:
         status = as_status(status)
         if not status:
             return
-        if self._is_batch_notice_due and len(status.batch_tokens) > 1:
-            self._is_batch_notice_due = False
-            self.message(combined_batch_notice(status.batch_tokens))
         if self._explains_batch and status.recipe_batch_size not in (None, self._recipe_batch_size):
             self._recipe_batch_size = status.recipe_batch_size
             unit = status.coverage[0].unit if status.coverage else "examples"

@@ -147,8 +147,6 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     status.num_partitions = run.run_spec.hello.num_shards
     status.total_epochs = run.run_spec.num_epochs
     _describe_recipe(status, run, status.progress)
-    if config.recipe_learners is None and all(member.steps for member in run.view.members.connected()):
-        status.batch_tokens = [round(one.tokens / one.steps) for one in run.view.members.working if one.tokens]
     status.total_steps = run.run_spec.last_step
     status.tokens_planned = run.ledger.tokens_planned(run.run_spec)
     status.tokens_undone = run.ancestry.tokens_undone
@@ -201,8 +199,6 @@ def _describe_incidents(status: Status, run: RunCoordinator) -> None:
 
 def _describe_recipe(status: Status, run: RunCoordinator, progress: float) -> None:
     recipe, length = run.run_spec.recipe, run.run_spec.length
-    if recipe is None:
-        return
     status.recipe_batch_size = recipe.size if recipe.is_known and recipe.is_settled else None
     if length.unit is Unit.RECIPE_STEPS:
         status.recipe_steps = status.recipe_total_steps = int(length.amount)

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import datetime
-
 from hf_diloco.core.quality_warnings import few_merges_warning, large_batch_warning, outdated_tensors_warning
-from hf_diloco.storage.status_file import LearnerStatus, Status
+from hf_diloco.storage.status_file import Status
 
 _MAX_LEARNERS = 8
-_MIN_COMPUTING = 0.9
 
 
 def left_out_lines(status: Status) -> list[str]:
@@ -32,13 +29,9 @@ def lacks_data(status: Status) -> bool:
 
 
 def payoff_lines(status: Status) -> list[str]:
-    """Give each learner's share of the merged work, and compare the run's time with that of the fastest alone."""
+    """Give each learner's share of the merged work."""
     if len(status.learners) + status.departed_learners < 2 or not status.tokens.merged:
         return []
-    return [line for line in (_shares_line(status), _time_line(status)) if line]
-
-
-def _shares_line(status: Status) -> str:
     total = status.tokens.merged
     largest = sorted(status.learners, key=lambda row: -row.tokens_merged)[:_MAX_LEARNERS]
     largest.sort(key=lambda row: row.learner_id)
@@ -47,33 +40,7 @@ def _shares_line(status: Status) -> str:
     if num_others := len(status.learners) + status.departed_learners - len(largest):
         num_tokens = total - sum(row.tokens_merged for row in largest)
         shares += f"; of {num_others:,} more: {num_tokens / total:.0%}"
-    return f"Merged work of learners {ids}: {shares}"
-
-
-def _time_line(status: Status) -> str:
-    fastest = max(status.learners, key=lambda row: row.mean_tokens_per_second or 0.0, default=None)
-    if fastest is None or not fastest.mean_tokens_per_second or not status.run_seconds:
-        return ""
-    if not _has_own_speed(fastest, status):
-        return ""
-    taken = datetime.timedelta(seconds=round(status.run_seconds))
-    alone = datetime.timedelta(seconds=round(status.tokens.merged / fastest.mean_tokens_per_second))
-    return (
-        f"The run took {taken}; the fastest learner ({fastest.learner_id}) alone would need about {alone}, "
-        "plus evaluations and outages"
-    )
-
-
-def _has_own_speed(learner: LearnerStatus, status: Status) -> bool:
-    """Return whether a learner would be about as fast alone as it was in the run.
-
-    With a recipe, its steps would have another size, and the optimizer's share of their time is not measured. Learners
-    on one host may have competed for its cores.
-    """
-    has_recipe = bool(status.recipe_total_steps or status.recipe_batch_size or status.batch_growth)
-    other_hosts = {row.host_name for row in status.learners if row is not learner and row.host_name}
-    was_held_up = learner.computing is not None and learner.computing < _MIN_COMPUTING
-    return not (has_recipe or learner.host_name in other_hosts or was_held_up)
+    return [f"Merged work of learners {ids}: {shares}"]
 
 
 def quality_warnings(status: Status) -> list[str]:

@@ -33,8 +33,7 @@ def describe_model(score: ScriptScore) -> str:
     if score.model == "final":
         return "the final global model"
     model = "the global model" if score.model == "global" else f"the local model of learner {score.learner_id}"
-    step = f"step {score.global_step:,}" if score.recipe_step is None else f"recipe step {score.recipe_step:,}"
-    return f"{model} at {step}"
+    return f"{model} at step {score.global_step if score.recipe_step is None else score.recipe_step:,}"
 
 
 def last_evaluation_line(status: Status) -> str:

@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from hf_diloco.algorithm.batch_scaling import Contributor, batch_growth, divide_batch
-from hf_diloco.core.settings import SyncerConfig, with_implied_settings
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.schedule import TrainingSpec
 from hf_diloco.tools.simulate.cluster import DECOUPLED, ELASTIC
 from hf_diloco.tools.simulate.job_time import job_seconds
@@ -87,13 +87,8 @@ class Forecast:
 
     def __init__(self, script: Script, given: Mapping[str, Any], site: Site) -> None:
         self.script = script
-        asked = SyncerConfig(**{"expected_learners": site.num_learners, **with_implied_settings(given)})
-        # Without a recipe, total_steps counts the steps of each learner, so suggesting one would change the length.
-        self.suggests_recipe = not asked.recipe_learners and not asked.total_steps
-        recipe = {"recipe_learners": 1} if self.suggests_recipe else {}
-        # A run without a recipe trains like one whose recipe is for all its learners.
-        recipe_learners = 1 if self.suggests_recipe else asked.recipe_learners or site.num_learners
-
+        asked = SyncerConfig(**{"expected_learners": site.num_learners, **given})
+        recipe_learners = asked.recipe_learners
         job_steps = script.num_steps or recipe_learners * (asked.total_steps or 0)
         self.has_length = job_steps > 0
         self.job_steps = job_steps or EXAMPLE_NUM_STEPS
@@ -110,7 +105,7 @@ class Forecast:
         self.site = replace(site, step_seconds=site.step_seconds * batch_share)
 
         def needs_with(cpu: SyncerCpu, num_shards: int) -> Needs:
-            settings = {**given, **recipe, **({"syncer_shards": num_shards} if num_shards else {})}
+            settings = {**given, **({"syncer_shards": num_shards} if num_shards else {})}
             with_cpu = replace(self.site, syncer_cpu=cpu)
             return Needs(
                 script.shapes,
@@ -128,7 +123,7 @@ class Forecast:
         else:
             self.cpu, self.needs = site.syncer_cpu, needs_with(site.syncer_cpu, 0)
         self.site = replace(self.site, syncer_cpu=self.cpu)
-        self.settings = {**recipe, **self.needs.chosen_settings, **given}
+        self.settings = {**self.needs.chosen_settings, **given}
 
     @cached_property
     def goodput(self) -> float:

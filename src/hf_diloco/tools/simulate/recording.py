@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 from msgspec import Struct
@@ -120,6 +120,7 @@ class Recording:
         self.processes: dict[int, list[LearnerProcess]] = {}  # per learner, oldest first
         self.timelines: list[SpooledQueue[Merge | Restart]] = []  # per fragment
         self.num_merges = 0
+        self.counts_global_steps = False  # `config.total_steps` are those of each learner, and not of the recipe
         self.lagging: set[int] = set()  # the learners that held an approximation at some time
         self.loaded_digests: set[str] = set()  # of all processes, unless they loaded the initial parameters
         self.restarts: list[Restart] = []
@@ -217,8 +218,7 @@ class Recording:
         self.config = with_given(
             self.config, num_fragments=event.num_fragments, total_steps=event.total_steps, num_shards=event.num_shards
         )
-        if event.counts_global_steps:  # with a recipe, the explicit steps would mean those of the recipe
-            self.config = replace(self.config, recipe_learners=None)
+        self.counts_global_steps = bool(event.counts_global_steps)
         self.timelines = [self._spool.queue(Merge | Restart) for _ in range(event.num_fragments)]
         self._recipients = [self._spool.queue(None) for _ in range(event.num_fragments)]
         if not isinstance(event.shapes, dict):

@@ -213,6 +213,8 @@ class Replay:
         welcome = run_spec.welcome(self._recording.incarnation, learner.recorded.begins_at or 0, plan)
         welcome = replace(welcome, syncer_shards=1, probe_bytes=0)  # the replay owns all fragments itself
         welcome = replace(welcome, shares_auxiliary=True)
+        if self._recording.counts_global_steps:
+            welcome = replace(welcome, total_steps=run_spec.last_step, recipe_steps=None)
         self._send(learner, welcome)
         learner.welcome = replace(welcome, data=learner.recorded.data_plan)
         if learner.recorded is self._recording.initializer and not self.initial_model.complete:

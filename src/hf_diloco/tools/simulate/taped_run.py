@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from hf_diloco.core.fragments import Fragment
-from hf_diloco.core.settings import SyncerConfig, config_to_dict
+from hf_diloco.core.settings import SyncerConfig, config_to_dict, given_settings
 from hf_diloco.errors import ConfigError
 from hf_diloco.storage import events
 from hf_diloco.storage.tape import Tape
@@ -72,14 +72,16 @@ def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int
         )
     if config.total_tokens is not None or config.lr_scale != 1:
         raise ConfigError("A simulation takes its length from --total-steps. Omit --total-tokens and --lr-scale.")
-    if config.recipe_learners is not None:
-        raise ConfigError("A simulation trains no model, so it has no recipe. Omit --recipe-learners.")
+    if given_settings(config).keys() & {"recipe_learners", "recipe_batch_size"}:
+        raise ConfigError("A simulation trains no script. Omit --recipe-learners and --recipe-batch-size.")
     total_steps = config.total_steps or 0
     tape = Tape(path)
     models = [TokenCounter(config.num_fragments) for _ in range(cluster.num_learners)]
     seconds = itertools.islice(itertools.cycle(cluster.step_seconds), cluster.num_learners)
 
     def record(kind: str, **fields: Any) -> None:
+        if kind == "recipe":  # no script has chosen it
+            return
         for name in ("bytes_received", "bytes_published"):
             if name in fields:  # scale to the full-size model
                 fields[name] = round(fields[name] * cluster.num_parameters / config.num_fragments)

@@ -43,7 +43,7 @@ class Model(Protocol):
     Some attributes are optional. ``loss`` is reported to the syncer after each step. Before each step, ``schedule`` is
     set to the run's :class:`~hf_diloco.protocol.schedule.Schedule`, whose factors the model should apply, and
     ``positions`` to the list of the step's examples, if the run distributes data. ``adapters`` names the tensors of an
-    adapter, and ``uses_muon`` declares that optimizer. ``step_spec`` describes its step for ``recipe_learners``.
+    adapter, and ``uses_muon`` declares that optimizer. ``step_spec`` describes its step.
 
     A model with a list of PyTorch ``optimizers`` and their ``weights`` by name starts and summarizes them as a real
     learner does. ``max_gradient_norm`` declares its clipping.

@@ -42,6 +42,9 @@ from hf_diloco.tools.simulate.virtual_syncer import VirtualSyncer
 class VirtualRun(Agenda):
     """Simulates a syncer and one learner per model.
 
+    Without ``data``, the models stand for scripts that count the epochs of their own shards. Each of them then takes
+    ``total_steps``, instead of sharing these with the others.
+
     Args:
         config: The run's settings. They must set its length, unless ``data`` has a number of epochs.
         models: The model of each learner. The first to connect provides the initial parameters.
@@ -49,6 +52,7 @@ class VirtualRun(Agenda):
         record: Called for each tape event, like ``Tape.write``.
         seed: Determines the jitter.
         data: A dataset that the syncer distributes.
+        shares_steps: Whether the learners share ``total_steps`` even without ``data``.
         uploads_base: Whether the initial parameters cross a learner's link. By default, the syncer has them at hand.
         start_seconds: When each learner starts. By default, all start at once.
         stands_for: The size of a model on accelerators, whose limits and times the run takes.
@@ -70,6 +74,7 @@ class VirtualRun(Agenda):
         seed: int = 0,
         *,
         data: DataSpec | None = None,
+        shares_steps: bool = False,
         uploads_base: bool = False,
         start_seconds: Sequence[float] = (),
         stands_for: RealSize | None = None,
@@ -85,6 +90,8 @@ class VirtualRun(Agenda):
         self._learners: dict[int, VirtualLearner] = {}
         self._cut_until = [0.0] * len(models)
         self._hello = _hello(config, models, data)
+        if data is None and not shares_steps:
+            self._hello = replace(self._hello, steps_from_epochs=True)
         self._costs = Costs()
         self._merger = Worker(self)
         if stands_for is not None:
@@ -92,7 +99,7 @@ class VirtualRun(Agenda):
             orthogonalizes = len(models) > 1 and rule_of(config).orthogonalizes
             self._costs = stands_for.costs(self._hello.size_factor, config.wire_format, orthogonalizes=orthogonalizes)
         self._width_factor = real_width(self._hello) / max(typical_width(models[0].shapes.values()), 1)
-        self.run_spec = RunSpec.from_first(config, 0, self._hello)
+        self.run_spec = RunSpec.from_first(replace(config, total_steps=None), 0, self._hello)
         with self._simulating():
             self.syncer = VirtualSyncer(self.run_spec, cast(SyncerLinks, self), self._record)
             if stands_for is not None:

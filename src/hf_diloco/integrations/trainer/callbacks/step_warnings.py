@@ -34,8 +34,7 @@ class StepWarnings:
         # The run trains these parameters, but this process has kept them frozen since it joined mid-run.
         self._frozen = list(member.parameters.trainable) if self._is_catching_up else []
         self._accumulation = trainer.args.gradient_accumulation_steps
-        self._watches_steps = member.learner.has_recipe
-        self._watches_accumulation = member.learner.has_recipe or member.position.is_by_epochs
+        self._watches_steps = self._watches_accumulation = True
 
     def after_step(self) -> None:
         """Check the script's step and its accumulation, after its callbacks have seen a step."""

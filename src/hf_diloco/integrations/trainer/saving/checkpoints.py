@@ -136,9 +136,9 @@ def protect_checkpoints(trainer: Trainer, member: Membership) -> None:
     state = trainer.state
     own = Path(trainer.args.output_dir or ".")
     _check_not_parents(own, member)
-    ahead = last_position(trainer) if member.learner.is_checkpoint_ahead else None
+    ahead = last_position(trainer).get("work") if member.learner.is_checkpoint_ahead else None
     for checkpoint, (step, saved) in _stored_positions(own).items():
-        if saved == ahead:
+        if ahead and saved.get("work") == ahead:
             keep_unmerged(checkpoint, saved)
         relation = relation_of(saved, member)
         if relation is Relation.OWN or not trainer.args.should_save:

@@ -2,7 +2,7 @@
 
 Early merges are more frequent, because learners diverge fastest then. At step t, the interval is t/16, until it reaches
 H. Muon loses more between merges, and uses t/256. More than four learners use t/M², down to the same limit. Adapters
-use t/16, or t/48 if learners share a recipe. These extra merges wait for learners that are still receiving the previous
+use t/48 with several learners. These extra merges wait for learners that are still receiving the previous
 one, so they are usually at least two steps apart.
 """
 
@@ -18,7 +18,7 @@ from hf_diloco.protocol.syncer.membership.members import Member
 # Early in a run, the merge interval is the step count divided by a number between these.
 _MIN_RAMP_DIVISOR, _MAX_RAMP_DIVISOR = 16, 256
 # An adapter has no outer momentum to average out the noise of a divided batch, and its merges are small.
-_RECIPE_ADAPTER_DIVISOR = 48
+_ADAPTER_DIVISOR = 48
 
 
 class DueFragments(dict[int, int]):
@@ -34,7 +34,6 @@ class DueFragments(dict[int, int]):
         self._sync_every = config.sync_every
         self._num_fragments = config.num_fragments
         self._has_ramp = config.is_automatic("sync_every")
-        self._has_recipe = config.recipe_learners is not None
         self._ramp_divisor = _MIN_RAMP_DIVISOR
         self.interval = float(self._sync_every)  # the current number of steps between merges of a fragment
         self.wanted_interval = self.interval  # the same on unlimited links
@@ -44,15 +43,14 @@ class DueFragments(dict[int, int]):
         self._skipped_turns = 0.0
 
     def adapt(self, num_learners: int, training: TrainingSpec | None = None, *, is_adapter: bool = False) -> None:
-        """Prolong the frequent early merges for many learners, for Muon, or for an adapter with a recipe.
+        """Prolong the frequent early merges for many learners, for Muon, or for an adapter.
 
         All gain more from combining their batches, and so lose more between merges. The divisor never falls, because
         each change of it shifts the fragments' turns.
         """
         wanted = _MAX_RAMP_DIVISOR if training is not None and training.uses_muon else num_learners**2
         if is_adapter:
-            # With more merges, its boost would overshoot data-parallel training, which a run without a recipe matches.
-            wanted = _RECIPE_ADAPTER_DIVISOR if self._has_recipe and num_learners > 1 else _MIN_RAMP_DIVISOR
+            wanted = _ADAPTER_DIVISOR if num_learners > 1 else _MIN_RAMP_DIVISOR
         self._ramp_divisor = min(max(self._ramp_divisor, wanted), _MAX_RAMP_DIVISOR)
 
     def advance(self, old: int, new: int, min_interval: float = 0.0) -> None:

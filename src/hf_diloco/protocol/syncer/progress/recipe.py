@@ -34,7 +34,7 @@ class Recipe:
     """Chooses each learner's share of its script's batch, and follows the growth G that remains. Performs no I/O.
 
     Args:
-        config: The run's settings, with ``recipe_learners``.
+        config: The run's settings.
         members: The run's learners.
         batch: The batch of the recipe.
 
@@ -43,7 +43,6 @@ class Recipe:
     """
 
     def __init__(self, config: SyncerConfig, members: Members, batch: RecipeBatch) -> None:
-        assert config.recipe_learners is not None
         self._config = config
         self._members = members
         self._recipe_learners = config.recipe_learners

@@ -64,7 +64,7 @@ class Schedules:
     A learner extrapolates the progress, so a steady run needs few messages. The argument ``run`` holds the actual one.
     """
 
-    def __init__(self, config: SyncerConfig, members: Members, recipe: Recipe | None, damper: Damper) -> None:
+    def __init__(self, config: SyncerConfig, members: Members, recipe: Recipe, damper: Damper) -> None:
         self.rate_limit = RateLimit()
         self._recipe = recipe
         self._damper = damper
@@ -178,7 +178,6 @@ class Schedules:
         wanted = adaptation._replace(
             progress=run.progress,
             progress_per_step=run.progress_per_step,
-            decay_share=run.decay_share,
             num_datasets=run.num_datasets,
             recipe_steps=run.recipe_steps,
             surplus_steps=run.surplus_steps,
@@ -190,7 +189,7 @@ class Schedules:
             memory_factor=float(num_learners) if rule.lengthens_memory else 1.0,
             stands_by=float(learner_id in self._members and self._members[learner_id].stands_by),
         )
-        return wanted if self._recipe is None else self._recipe.adapt(learner_id, wanted)
+        return self._recipe.adapt(learner_id, wanted)
 
 
 def _send(learner: _Learner, schedule: Schedule, at_step: int) -> SetSchedule:
