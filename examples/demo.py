@@ -54,7 +54,7 @@ def main() -> int:
         return 1
 
     print("\n== The same recipe on two learners, with one core each ==", flush=True)
-    command = [*HF_DILOCO, "launch", "--num-learners", "2", "--recipe-learners", "1", "--run-dir", str(run_dir)]
+    command = [*HF_DILOCO, "launch", "--num-learners", "2", "--run-dir", str(run_dir)]
     command += [
         min(os.path.relpath(SCRIPT), str(SCRIPT), key=len),
         *training,

@@ -1,6 +1,6 @@
 r"""Use IsoLoCo (arXiv 2607.03011) as the merge rule. From the root of the repository:
 
-    hf-diloco launch --num-learners 2 --recipe-learners 1 --merge examples.isoloco:isotropic \
+    hf-diloco launch --num-learners 2 --merge examples.isoloco:isotropic \
         --outer-lr 0.9 --outer-momentum 0.8 examples/quickstart.py
 
 The outer settings are a starting point and have not been tuned. See docs/extending.md for a fair comparison.

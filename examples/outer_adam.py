@@ -1,6 +1,6 @@
 r"""Use Adam as the outer optimizer. From the root of the repository:
 
-    hf-diloco launch --num-learners 2 --recipe-learners 1 \
+    hf-diloco launch --num-learners 2 \
         --outer-optimizer examples.outer_adam:outer_adam examples/quickstart.py
 
 Pass the same option to a resume, to `hf-diloco shard` and to `hf-diloco replay`. See docs/extending.md.

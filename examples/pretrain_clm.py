@@ -4,7 +4,7 @@ When run with `python`, this is an ordinary training script. When started by `hf
 The only change to a standard script is ``DiLoCoCallback``, which also distributes the data across learners.
 
     python examples/pretrain_clm.py --output_dir out
-    hf-diloco launch --num-learners 2 --recipe-learners 1 examples/pretrain_clm.py --output_dir out \
+    hf-diloco launch --num-learners 2 examples/pretrain_clm.py --output_dir out \
         --per_device_train_batch_size 2 --gradient_accumulation_steps 2
 
 By default, it trains a byte-level Llama with 0.9M parameters on the source code of Python's standard library.

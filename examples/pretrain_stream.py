@@ -3,7 +3,7 @@ r"""Pre-train a Llama model on a streamed corpus of Parquet or JSONL files.
 This is an ordinary Trainer script. The launcher adds the callback, and a restarted learner resumes its optimizer:
 
     python examples/make_corpus.py corpus
-    hf-diloco launch --num-learners 2 --recipe-learners 1 examples/pretrain_stream.py --dataset_name corpus \
+    hf-diloco launch --num-learners 2 examples/pretrain_stream.py --dataset_name corpus \
         --per_device_train_batch_size 2 --gradient_accumulation_steps 2
 
 The defaults suit a CPU. Every option of `TrainingArguments` is accepted.

@@ -2,7 +2,7 @@
 
 This is an ordinary Trainer script. It does not import hf-diloco, because the launcher adds the callback:
 
-    hf-diloco launch --num-learners 2 --recipe-learners 1 examples/quickstart.py
+    hf-diloco launch --num-learners 2 examples/quickstart.py
 """
 
 import argparse

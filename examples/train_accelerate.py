@@ -4,7 +4,7 @@ This script uses the same data and models as ``pretrain_clm.py``, but has its ow
 ``DiLoCoPlugin`` lets it run as a learner under any launcher. The plugin is optional with ``hf-diloco launch``.
 
     python examples/train_accelerate.py --output_dir out
-    hf-diloco launch --num-learners 2 --recipe-learners 1 examples/train_accelerate.py --output_dir out \
+    hf-diloco launch --num-learners 2 examples/train_accelerate.py --output_dir out \
         --batch_size 2 --gradient_accumulation_steps 2
 """
 

@@ -1,5 +1,5 @@
 # A learner that uses DeepSpeed ZeRO-3 across a node's GPUs. Requires `pip install deepspeed`.
-#   hf-diloco launch --num-learners 2 --recipe-learners 1 --accelerate-config examples/configs/deepspeed_zero3.yaml --nproc-per-learner 4 train.py
+#   hf-diloco launch --num-learners 2 --accelerate-config examples/configs/deepspeed_zero3.yaml --nproc-per-learner 4 train.py
 compute_environment: LOCAL_MACHINE
 distributed_type: DEEPSPEED
 use_cpu: false

@@ -1,5 +1,5 @@
 # A learner that uses FSDP2 across a node's GPUs, for models that do not fit on one GPU.
-#   hf-diloco launch --num-learners 2 --recipe-learners 1 --accelerate-config examples/configs/fsdp2.yaml --nproc-per-learner 4 train.py
+#   hf-diloco launch --num-learners 2 --accelerate-config examples/configs/fsdp2.yaml --nproc-per-learner 4 train.py
 compute_environment: LOCAL_MACHINE
 distributed_type: FSDP
 use_cpu: false

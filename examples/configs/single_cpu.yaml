@@ -1,5 +1,5 @@
 # A learner with one process on the CPU.
-#   hf-diloco syncer --listen 0.0.0.0:29600 --run-dir runs/a --recipe-learners 1
+#   hf-diloco syncer --listen 0.0.0.0:29600 --run-dir runs/a
 #   export HF_DILOCO_SYNCER=HOST:29600 HF_DILOCO_TOKEN_FILE=token
 #   accelerate launch --config_file examples/configs/single_cpu.yaml examples/pretrain_clm.py
 compute_environment: LOCAL_MACHINE

@@ -1,5 +1,5 @@
 # A learner with one process on one GPU. Use the same mixed precision on all learners.
-#   hf-diloco launch --num-learners 4 --recipe-learners 1 --accelerate-config examples/configs/single_gpu.yaml examples/pretrain_clm.py \
+#   hf-diloco launch --num-learners 4 --accelerate-config examples/configs/single_gpu.yaml examples/pretrain_clm.py \
 #       --per_device_train_batch_size 1 --gradient_accumulation_steps 4
 compute_environment: LOCAL_MACHINE
 distributed_type: "NO"

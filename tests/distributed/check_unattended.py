@@ -25,7 +25,7 @@ from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = pytest.mark.long
 
-SETTINGS = "--run-dir 'my run' --recipe-learners 1 --expected-learners 3 --start-timeout-seconds 10"
+SETTINGS = "--run-dir 'my run' --expected-learners 3 --start-timeout-seconds 10"
 # Seconds stand for the minutes between checkpoints, and for the hour of the rollback window.
 RETENTION = "--mirror mirror --mirror-every-seconds 2 --checkpoint-every-seconds 2 --rollback-window-seconds 6"
 # A learner reports one loss for ten steps, and none around the NaN example. The syncer needs eight to notice a rise.

@@ -1,5 +1,5 @@
 # The syncer: an on-demand CPU instance with one open port.
-#   sky launch -d -c diloco-syncer --env RECIPE_LEARNERS=1 --secret HF_DILOCO_SYNCER_SECRET examples/cluster/skypilot/syncer.yaml
+#   sky launch -d -c diloco-syncer --secret HF_DILOCO_SYNCER_SECRET examples/cluster/skypilot/syncer.yaml
 name: diloco-syncer
 
 workdir: . # the code of this repository
@@ -12,7 +12,6 @@ resources:
   ports: 29600
 
 envs:
-  RECIPE_LEARNERS: "" # 1 if the script was tuned on one machine; a resume cannot change it
   MIRROR: "" # such as s3://bucket/run, from which a new instance restores the run
 
 secrets:
@@ -25,8 +24,7 @@ run: |
   trap 'exit 1' INT TERM  # a cancelled job is not restarted
   for attempt in $(seq 20); do
     code=0
-    hf-diloco syncer --listen 0.0.0.0:29600 --run-dir ~/runs/a --expected-learners 4 --mirror "$MIRROR" \
-      ${RECIPE_LEARNERS:+--recipe-learners="$RECIPE_LEARNERS"} || code=$?
+    hf-diloco syncer --listen 0.0.0.0:29600 --run-dir ~/runs/a --expected-learners 4 --mirror "$MIRROR" || code=$?
     if [ "$code" -eq 0 ] || [ "$code" -eq 2 ]; then break; fi  # finished, or a wrong setting
     sleep 10
   done

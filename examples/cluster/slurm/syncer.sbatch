@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs the syncer on a CPU node. Use a partition without preemption. Arguments are passed on to the syncer:
-#   RUN_DIR=$HOME/runs/a sbatch examples/cluster/slurm/syncer.sbatch --recipe-learners 1
+#   RUN_DIR=$HOME/runs/a sbatch examples/cluster/slurm/syncer.sbatch
 #SBATCH --job-name=diloco-syncer
 #SBATCH --nodes=1
 #SBATCH --ntasks=1

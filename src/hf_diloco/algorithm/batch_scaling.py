@@ -15,7 +15,7 @@ to cover the recipe's distance in 1/G of the steps, on gradients that are √G t
 The decay and the momentum thus span the same examples as in the recipe. β₁ is never raised: Adam's bias correction
 assumes a constant value, so that would make the steps too long early in a run.
 
-With or without a recipe, each of M learners sees only a part of the combined batch, so its second moment forgets a rare
+Each of M learners sees only a part of the combined batch, so its second moment forgets a rare
 token before that token returns. Adam then pushes the token's probability down at full speed, and the model ends up
 predicting it too rarely. The default rule therefore lets the second moment span the examples of the combined batch:
 

@@ -19,7 +19,7 @@ syncer:
   # HOST:PORT of a syncer elsewhere. If set, this release only adds learners to that run.
   address: ""
   port: 29600
-  # Options of `hf-diloco syncer`, such as [--recipe-learners=1] for a script that was tuned on one machine.
+  # Options of `hf-diloco syncer`, such as [--eval-every=500].
   args: []
   # A URL such as s3://bucket/run, from which the run is restored if its volume is lost.
   mirror: ""
