@@ -51,7 +51,7 @@ def _merged_step(meta: Record) -> float:
 def _most_participants(facts: Record) -> int:
     if facts.get("workload") is not None:
         return int(msgspec.convert(facts["workload"], Workload).max_participants)
-    return math.ceil(facts["num_participants"] / max(facts["num_merges"], 1))
+    return math.ceil(int(facts["num_participants"]) / max(int(facts["num_merges"]), 1))
 
 
 def _first_step_spec(hello: Record) -> StepSpec:
