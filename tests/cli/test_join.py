@@ -146,6 +146,7 @@ def test_stop_loses_nothing_across_a_new_rate_token_and_learner(start, hf_diloco
         assert syncer.wait() == 1
         for who, learner in enumerate(learners):
             assert learner.wait() == 1
+            assert "has stopped, as `hf-diloco stop` asked" in learner.tail()
             assert "To rejoin the run" in learner.tail()
             assert float(logged_steps(tmp_path, who)[-1][0]) == pytest.approx(rate)
         assert hf_diloco("reset", "token", run.path)[0] == 0

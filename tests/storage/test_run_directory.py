@@ -33,6 +33,11 @@ def test_unwritable_directory_is_reported(tmp_path):
         RunDirectory(tmp_path / "file" / "a")
 
 
+def test_address_in_place_of_a_directory_is_explained():
+    with pytest.raises(ConfigError, match=r"^127\.0\.0\.1:29872 is an address.*on the syncer's machine"):
+        RunDirectory("127.0.0.1:29872", create=False)
+
+
 def test_missing_directory_raises_if_create_is_false(tmp_path):
     with pytest.raises(ConfigError, match="There is no run directory"):
         RunDirectory(tmp_path / "a", create=False)

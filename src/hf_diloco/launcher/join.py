@@ -204,6 +204,8 @@ class JoinedLearner:
                     worker.disable_restarts()
                 text = worker.check()
                 echo(output.read())
+                if worker.exit_code == 0 and child.was_suspended():
+                    text = f"Learner {self._learner_id} has stopped, as `hf-diloco stop` asked."
                 if text:
                     reporter.message(text, worker.style)
                 if worker.awaits_restart and self._syncer_is_gone():

@@ -109,17 +109,22 @@ def describe(waits: Sequence[Wait], now: float, run_dir: str, evicted: Collectio
         condition = " unless the learner makes progress" if wording.is_renewed else ""
         limit = f"It stops waiting in {timedelta(seconds=max(round(seconds), 0))}{condition}."
     remedy = wording.remedy
+    name = _name(learner_ids)
+    # As soon as one learner trains again, the run waits for no absent one.
+    if waits[0].reason is WaitReason.RESTART and len(learner_ids) > 1:
+        name = _name(learner_ids, "any")
+        remedy = _START_ANY if seconds == math.inf else remedy.replace("that learner", "one of them")
     if "{id}" in remedy and not learner_ids:
         remedy = f"{_START_ANY} {_READMIT}" if awaited else _START_ANY
     elif "{id}" in remedy and len(learner_ids) > 1:
         remedy += " The same applies to the others."
     remedy = remedy.format(id=min(learner_ids or awaited, default=None), run_dir=shlex.quote(run_dir))
-    return f"The run waits for {_name(learner_ids)} {wording.action}. {limit} {remedy}"
+    return f"The run waits for {name} {wording.action}. {limit} {remedy}"
 
 
-def _name(learner_ids: Sequence[int]) -> str:
+def _name(learner_ids: Sequence[int], quantifier: str = "each") -> str:
     if len(learner_ids) > _MAX_NAMES:
-        return f"each of {len(learner_ids)} learners"
+        return f"{quantifier} of {len(learner_ids)} learners"
     if len(learner_ids) > 1:
-        return f"each of learners {', '.join(map(str, learner_ids))}"
+        return f"{quantifier} of learners {', '.join(map(str, learner_ids))}"
     return f"learner {learner_ids[0]}" if learner_ids else "a learner"

@@ -98,6 +98,11 @@ class RunDirectory:
         run_format.check_format(self.path)
         if create:
             self._create()
+        elif not self.path.is_dir() and ":" in self.path.name and self.path.name.rpartition(":")[2].isdigit():
+            raise ConfigError(
+                f"{path} is an address, which only `hf-diloco status` accepts. Run this command on the syncer's "
+                "machine, and pass the --run-dir of the run."
+            )
         elif not self.path.is_dir():
             raise ConfigError(f"There is no run directory {self.path}. Pass the --run-dir of a run.")
 

@@ -113,6 +113,12 @@ def test_description_names_the_learners_and_the_deadline(reason):
     assert "no time limit" in describe([Wait(None, reason)], now=20, run_dir="run")
 
 
+def test_resumed_run_asks_for_only_one_of_its_learners():
+    text = describe([Wait(0, WaitReason.RESTART), Wait(1, WaitReason.RESTART)], now=0, run_dir="run")
+    assert text.startswith("The run waits for any of learners 0, 1 to continue the training.")
+    assert "evict" not in text
+
+
 def test_evicted_learner_is_neither_to_be_restarted_nor_evicted():
     waits = [Wait(2, WaitReason.RESTART), Wait(7, WaitReason.RESTART)]
     assert "`hf-diloco evict 'my {run}' 7`" in describe(waits, 0, "my {run}", evicted=[2])

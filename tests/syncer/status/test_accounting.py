@@ -207,3 +207,9 @@ def test_summary_says_when_losses_left_the_run_short(steps, trained, is_short):
     lines = caveats(result, status, [])
     assert any("ended before the last step" in line for line in lines)
     assert any("fewer tokens than planned" in line for line in lines) == is_short
+
+
+@pytest.mark.parametrize("num_merged", [2.5, 3.5])
+def test_rounding_leaves_no_token_pending_after_the_end(num_merged):
+    account = Account(0, incarnation="a", has_ended=True, trained={"a": 7}, merged={"a": num_merged})
+    assert account.tokens_merged + account.tokens_lost == 7

@@ -152,6 +152,8 @@ def join(
         typer.echo(f"Error: {error}", err=True)
         ending = JoinOutcome.NO_SYNCER
     if ending is JoinOutcome.STOPPED:
+        if stopped_exit_code:
+            display.message(f"The exit code is {stopped_exit_code} only because the script has not run to its end.")
         display.message(f"To rejoin the run: {own_command()}")
     elif ending is JoinOutcome.FINISHED:
         display.message("This learner is done. The syncer writes the global model to `model` in its run directory.")

@@ -206,7 +206,7 @@ class Account:
     @property
     def tokens_lost(self) -> int:
         """Number of tokens that are missing because the learner exited or discarded them, or their merge was lost."""
-        return max(round(self.tokens_trained - sum(self.merged.values()) - self.tokens_pending), 0)
+        return max(self.tokens_trained - round(sum(self.merged.values()) + self.tokens_pending), 0)
 
     def record_end(self, standing: Standing, goodbye: Goodbye | None = None) -> None:
         """Record why the latest process cannot deliver what it holds. Without a ``goodbye``, the run has ended."""
