@@ -107,7 +107,7 @@ REVERTS = {
     ),
     "merges go on while the disk has no room for an evaluated model": (
         "export:",
-        Edit("syncer/history/checkpointing.py", "if self._is_wanted and lacks_room(error):", "if False:"),
+        Edit("syncer/history/checkpointing.py", "self._pending.update(Write.EVALUATED, error)", "pass"),
     ),
     "a stop on a full disk loses merges": ("merges were lost", publishes_without_journal("'shard-' not in")),
     "a stop with a full disk on a shard loses merges": ("merges were lost", publishes_without_journal("'shard-' in")),
