@@ -62,8 +62,8 @@ finished · recipe step 40 of 40 · * merges, the last from learner*
   measured: no accidental repeats in * sampled examples
 The run has finished after *: recipe step 40 of 40
 Trained on * tokens in 640 examples; last training loss *
-Learner 0 spent * starting, * training and * finishing
-Learner 1 spent * starting, * training and * finishing
+Learner 0 spent * from joining to its first step, * training and * finishing
+Learner 1 spent * from joining to its first step, * training and * finishing
 Merged work of learners 0, 1: *%, *%
 Time of 2 machines: *% merged, 0% lost, *% absent, *% starting or waiting
 * merges, mean participants *, total traffic *B

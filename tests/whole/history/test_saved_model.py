@@ -119,7 +119,7 @@ def test_times_are_summed_over_the_processes_of_a_learner():
         ledger.account(3).connect(process)
         report = Progress(global_step=1, steps=1, tokens=1, step_seconds=1, phase_seconds=timer.seconds(200))
         ledger.account(3).report(report)
-    expected = "Learner 3 spent 0:00:15 starting, 0:01:00 training and 0:00:30 finishing"
+    expected = "Learner 3 spent 0:00:15 from joining to its first step, 0:01:00 training and 0:00:30 finishing"
     assert time_lines(ledger.status({}, 0.0)) == [expected]
 
 

@@ -145,10 +145,11 @@ class Shutdown:
         self.has_ended = True
         notice = Notice.of(self._plugin).after(self._preemption.elapsed_seconds)
         limit = f" for at most {notice.drain_seconds:.0f} s"
+        log = logger.warning
         if self._learner.is_suspended:
-            limit = ""
+            limit, log = "", logger.info
             lifecycle.report(lifecycle.EventKind.SUSPENDED)
-        logger.warning("%s %s: merging its remaining steps%s, then saving and exiting", self, self._stop_reason, limit)
+        log("%s %s: merging its remaining steps%s, then saving and exiting", self, self._stop_reason, limit)
         with self._logging_send_errors():
             self._files.send_changes()
             is_complete = self._learner.drain(self._stop_reason, notice.drain_seconds, notice.send_seconds)

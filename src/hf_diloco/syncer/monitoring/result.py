@@ -84,8 +84,8 @@ def time_lines(status: Status) -> list[str]:
     rows = [row for row in status.learners if row.training_seconds is not None]
     rows.sort(key=lambda row: (row.starting_seconds or 0) + (row.finishing_seconds or 0), reverse=True)
     lines = [
-        f"Learner {row.learner_id} spent {_clock(row.starting_seconds)} starting, {_clock(row.training_seconds)} "
-        f"training and {_clock(row.finishing_seconds)} finishing"
+        f"Learner {row.learner_id} spent {_clock(row.starting_seconds)} from joining to its first step, "
+        f"{_clock(row.training_seconds)} training and {_clock(row.finishing_seconds)} finishing"
         for row in sorted(rows[:_MAX_LEARNERS], key=lambda row: row.learner_id)
     ]
     if len(rows) > _MAX_LEARNERS:
