@@ -83,7 +83,7 @@ def _settings() -> Iterator[str]:
         "[`HF_DILOCO_RUN_DATE`](support.md#differences-between-machines), "
         "[`HF_DILOCO_PROXY` and `HF_DILOCO_ADDRESS_FILE`](network.md), "
         "[`HF_DILOCO_SYNCER_SECRET`](network.md#security), "
-        "[`HF_DILOCO_SHARED_DIRECTORY`](accelerate.md), [`HF_DILOCO_LOG_LEVEL`](monitoring.md#logs) and the "
+        "[`HF_DILOCO_LOG_LEVEL`](monitoring.md#logs) and the "
         "[thread settings](internals.md#threads-for-merging-and-compression)."
     )
 
