@@ -13,6 +13,7 @@ from hf_diloco.data.leases.bookmark import read_bookmark
 from hf_diloco.data.leases.catalog import Component, digest_of
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import FILE_SIZE, FileWant, StepData, file_key
+from hf_diloco.storage.migrations.streams import in_keys_of_run, missing_key_versions
 
 pytestmark = pytest.mark.fast
 
@@ -20,6 +21,7 @@ BATCH, SPEEDS = 4, (0.25, 0.5)
 _lengths = random.Random(0)
 FILES = {f"file-{number}": _lengths.choice([0, 3, 10, 25]) for number in range(24)}
 SIZE = sum(FILES.values())
+SAMPLED = f"0:{file_key('file-0')}"
 
 
 def make_world(files=FILES, total_steps=100, speeds=SPEEDS, **settings):
@@ -159,13 +161,13 @@ def test_corrupt_file_is_confirmed_by_another_learner_and_skipped_in_every_epoch
     [
         ({"family": "other"}, 2),
         ({"keys": sharded("abcdef").shards.keys}, 2),
-        ({"samples": (("key", "b"),)}, 2),
+        ({"samples": ((SAMPLED, "b"),)}, 2),
         ({}, 1),
     ],
 )
 def test_streams_are_shared_only_if_they_match(change, num_datasets):
     world = make_world(speeds=())
-    shards = world.spec.shards._replace(samples=(("key", "a"),))
+    shards = world.spec.shards._replace(samples=((SAMPLED, "a"),))
     for learner_id, own in enumerate([shards, shards._replace(**change)]):
         world.data.join(learner_id, hello("new", world.spec._replace(shards=own)), has_started=True)
     assert len(world.data.coverage()) == num_datasets
@@ -356,11 +358,13 @@ def test_bookmark_survives_changes_of_files_and_sources():
 
 
 def test_bookmark_of_release_0_4_keeps_its_keys():
-    former = sharded(FILES).shards.keys
-    spec = sharded([f"renamed-{file}" for file in FILES], version=1, former_keys=former)._replace(start=5)
-    text = f'["{digest_of(["family", "0", *former])}",0,[[0,7]],0,0,0]'
+    former = sharded(FILES).shards
+    spec = sharded([f"renamed-{file}" for file in FILES], version=2)._replace(start=5)
+    first = replace(hello("new", spec), bookmark=f'["{digest_of(["family", "0", *former.keys])}",0,[[0,7]],0,0,0]')
+    second = replace(first, other_files=(former,))
     world = World(spec, total_steps=10)
-    plan = world.data.join(0, replace(hello("new", spec), bookmark=text), has_started=False)
+    assert [missing_key_versions(world.data.state, one) for one in (first, second)] == [(0,), ()]
+    plan = world.data.join(0, in_keys_of_run(world.data.state, second), has_started=False)
     assert (plan.spec.shards.version, world.data.coverage()[0].num_trained, world.warnings) == (0, 7, [])
 
 

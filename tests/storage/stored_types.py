@@ -23,16 +23,22 @@ def describe(kind, found):
         return f"{origin}[{', '.join(describe(argument, found) for argument in arguments)}]"
     if dataclasses.is_dataclass(kind) or hasattr(kind, "_fields") or hasattr(kind, "__struct_fields__"):
         hints = typing.get_type_hints(kind)
-        found[kind.__name__] = "; ".join(f"{name}: {describe(hint, found)}" for name, hint in hints.items())
+        found[kind] = "; ".join(f"{name}: {describe(hint, found)}" for name, hint in hints.items())
     return getattr(kind, "__name__", repr(kind))
 
 
-def stored_types():
-    """Return the run format and the fields of every stored record type."""
+def stored_kinds():
+    """Return the fields of every stored record type, by its class."""
     found = {}
     for kind in (Facts, Account, FragmentInfo, StoredHello, SyncerConfig, *events.KINDS.values()):
         describe(kind, found)
-    return {"format": RUN_FORMAT, "types": dict(sorted(found.items()))}
+    return found
+
+
+def stored_types():
+    """Return the run format and the fields of every stored record type, by its name."""
+    by_name = {kind.__name__: fields for kind, fields in stored_kinds().items()}
+    return {"format": RUN_FORMAT, "types": dict(sorted(by_name.items()))}
 
 
 if __name__ == "__main__":

@@ -34,7 +34,7 @@ from hf_diloco.links.base import LearnerLink, LinkEvent, LinkUp, Received
 from hf_diloco.links.host.loop import DEFAULT_TIMEOUT_SECONDS
 from hf_diloco.links.port.stream import stall_seconds
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.data_records import FileList
 from hf_diloco.protocol.learner.auxiliary_outbox import AuxiliarySnapshot
 from hf_diloco.protocol.learner.counters import StepRate
 from hf_diloco.protocol.learner.departure import Conditions, Departure
@@ -145,7 +145,7 @@ class Exchange:
         self.fragments: Sequence[Fragment] = ()  # set on admission
         self.final_buffers = b""
         self.data: DataClient | None = None  # set when training begins, if the run distributes data
-        self.with_content_keys: Callable[[], DataSpec] | None = None  # answers SendContentKeys
+        self.file_lists: Callable[[Sequence[int]], tuple[FileList, ...]] | None = None  # answers SendFileKeys
         self._learner_id = learner_id
         self._link = link
         self._accelerator = accelerator  # to which updates go
@@ -415,10 +415,10 @@ class Exchange:
             self._notices.put(message.text)
         elif isinstance(message, ms.Notice | ms.Waiting):
             logger.warning("[learner %d] %s", self._learner_id, message.text)
-        elif isinstance(message, ms.SendContentKeys) and self.with_content_keys is not None:
-            spec = self.with_content_keys()
+        elif isinstance(message, ms.SendFileKeys) and self.file_lists is not None:
+            other_files = self.file_lists(message.versions)
             with self._changed:
-                self.send(self.state.hello_with(spec))
+                self.send(self.state.hello_with(other_files=other_files))
         elif isinstance(message, ms.Released) and payload is not None:
             self.final_buffers = payload.numpy().tobytes()
         elif isinstance(message, ms.Refused):

@@ -48,6 +48,7 @@ from hf_diloco.protocol.learner.operations import Operation, OperationKind
 from hf_diloco.protocol.learner.state import LearnerState
 from hf_diloco.protocol.message_json import to_wire
 from hf_diloco.storage.base_model.digests import sample_digest
+from hf_diloco.storage.migrations.file_keys import file_lists, with_key_version
 
 logger = logging.getLogger(__name__)
 
@@ -87,7 +88,8 @@ class Leader(Rank):
         self.clock.total_steps = script.total_steps or 0
         self._files = script.files
         self._resumed_at = script.resumed_at
-        data = self._data_spec = script.source.spec if script.source else None
+        self._source = script.source
+        data = script.source.spec if script.source else None
         self._incarnation = uuid.uuid4().hex[:12]
         self._saved = WorkRecord.parse(script.work_record)
         hello = ms.Hello(
@@ -96,7 +98,7 @@ class Leader(Rank):
             shapes=tuple(parameters.shapes.items()),
             adapters=parameters.adapters,
             constants_digest=self._auxiliary_digest,
-            earlier_digest=self._parameters.earlier_digest,
+            digest_alias=self._parameters.digest_alias,
             frozen=frozen_of(parameters),
             traits=traits_of(parameters, self._files),
             total_steps=script.total_steps,
@@ -130,7 +132,7 @@ class Leader(Rank):
         has_summary = self.optimizer_state.num_bytes > 0
         self._state.fetch.begin(request_for(parameters, script.resumed_from, wants_summary=has_summary))
         self._auxiliary_sender = AuxiliarySender(self.learner_id, self._exchange, parameters, has_summary=has_summary)
-        self._exchange.with_content_keys = script.source.spec_with_content_keys if script.source else None
+        self._exchange.file_lists = partial(file_lists, script.source) if script.source else None
         self._overwrite_check = OverwriteCheck(parameters.trainable)
         self._final_wait = WaitLog(self.learner_id)
 
@@ -177,11 +179,10 @@ class Leader(Rank):
         else:
             num_steps = self._state.unmerged_steps()
             logger.warning("[learner %d] brings %d unmerged steps from its checkpoint", self.learner_id, num_steps)
-        if self._data_spec is not None and self.data_plan is not None:
+        if self._source is not None and self.data_plan is not None:
             files = self.data_plan.spec.shards
-            if files is not None and files.version == 1 and exchange.with_content_keys is not None:
-                self._data_spec = exchange.with_content_keys()
-            cursor = DataCursor(self.learner_id, self._data_spec, self.data_plan)
+            source = self._source if files is None else with_key_version(self._source, files.version)
+            cursor = DataCursor(self.learner_id, source.spec, self.data_plan)
             if continued is not None and self._saved is not None and self._saved.data is not None:
                 cursor.restore(self._saved.data, continued.trained.steps)
             exchange.distribute(cursor)

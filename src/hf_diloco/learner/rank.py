@@ -36,6 +36,7 @@ from hf_diloco.protocol.learner.position import Position
 from hf_diloco.protocol.learner.state import LearnerState
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.storage.migrations.frozen_digests import digest_for_check
 
 logger = logging.getLogger(__name__)
 
@@ -309,8 +310,8 @@ class Rank:
 
     def _take_welcome(self, welcome: ms.Welcome, fragments: Sequence[Fragment]) -> None:
         if self._welcome is None:
-            if welcome.legacy_digest:
-                self._check_legacy_digest(welcome.legacy_digest)
+            if welcome.digest_to_check:
+                self._check_digest(welcome.digest_to_check)
             self._scaling.begin(welcome.weight_decay_factor)
         self._welcome, self._fragments = welcome, fragments
         self.position.begin(self._welcome)
@@ -319,8 +320,8 @@ class Rank:
             [self._parameters.held_spans(fragment) for fragment in self._fragments],
         )
 
-    def _check_legacy_digest(self, expected: str) -> None:
-        digest = self._parameters.auxiliary_digest(is_legacy=True)
+    def _check_digest(self, expected: str) -> None:
+        digest = digest_for_check(self._parameters.frozen_values())
         if self._ranks.any(self._ranks.rank == 0 and digest != expected):
             raise LearnerRefusedError(
                 f"The frozen parameters or persistent buffers of learner {self.learner_id} differ from those that the "

@@ -60,11 +60,9 @@ class FileList(NamedTuple):
     epochs: tuple[int, ...] = ()  # set by the syncer: for each source, the epoch that new files are added to
     components: tuple[int, ...] = ()  # set by the syncer: for each source; empty if they are numbered alike
     version: int = 0  # of the keys and the shuffling within a file; a run keeps the one that it started with
-    former_keys: tuple[str, ...] = ()  # the keys of version 0, if they differ
     names: tuple[str, ...] = ()  # of each source, for the status
     weights: tuple[float, ...] = ()  # of each source
     num_prefetched: int = 0  # examples that a reader loads before they are trained on
-    content_keys: tuple[str, ...] | None = ()  # the keys of version 1, if they differ; None until the syncer asks
 
     @property
     def component_numbers(self) -> tuple[int, ...]:
@@ -82,19 +80,6 @@ class FileList(NamedTuple):
         """Return the content digests of a few files of one source, by key."""
         prefix = f"{source}:"
         return {name.removeprefix(prefix): digest for name, digest in self.samples if name.startswith(prefix)}
-
-    def as_version(self, version: int) -> FileList:
-        """Return this list with the keys that a run of the given version uses."""
-        other_keys = {0: self.former_keys, 1: self.content_keys}.get(version)
-        files = self._replace(version=version, former_keys=(), content_keys=())
-        if not other_keys:
-            return files
-        samples: list[tuple[str, str]] = []
-        for source, (keys, former_keys) in enumerate(zip(self.keys, other_keys, strict=False)):
-            digests = self.samples_of(source)
-            pairs = zip(split_keys(keys), split_keys(former_keys), strict=False)
-            samples += ((f"{source}:{former}", digests[key]) for key, former in pairs if key in digests)
-        return files._replace(keys=other_keys, samples=tuple(samples))
 
     def without_files(self) -> FileList:
         """Return the part of this description that the syncer sends to every learner."""
@@ -170,7 +155,7 @@ class DataFault(NamedTuple):
 
     The kinds are: ``lost``, the process ends for any reason; ``load``, loading a batch raised; ``non_finite``, a step
     made the parameters NaN or infinite; ``shard``, the rest of a file cannot be read; and ``row``, one bad row
-    in a run of release 0.4.0, which had no :class:`RowCount`.
+    that no :class:`RowCount` includes.
     """
 
     kind: FaultKind
@@ -226,7 +211,7 @@ class DataSample(NamedTuple):
     order: str = ""  # a digest of the order of a custom sampler, without the copies that it makes
     partition: int | None = None  # from shard_dataset
     # If the positions of a custom sampler are whole batches, these are the examples up to some of those batches. The
-    # tuple is empty if its positions are examples. Other samplers and releases before 0.10.0 leave it at None.
+    # tuple is empty if its positions are examples. It is None for other samplers, and if it is unknown.
     batch_ends: tuple[int, ...] | None = None
 
 
@@ -242,11 +227,11 @@ class DataSpec(NamedTuple):
     start: int = 0  # positions already trained in the checkpoint that this learner resumes from
     num_workers: int = 0  # DataLoader workers of a stream
     worker_batch_size: int = 1  # examples that each worker yields in its turn
-    alias: str = ""  # the fingerprint that earlier builds gave this dataset, if it differs
+    alias: str = ""  # the fingerprint with unrounded floats, if it differs; a run may know it by either
     shards: FileList | None = None  # of a stream; in a plan, set only if the run leases it by file
     num_copies: int = 1  # positions per example, for a sampler that repeats each example
     block_size: int = 0  # if set, leases are multiples of it instead of step_size
-    sample: DataSample | None = None  # None for a stream of batches, in a plan, and in a run of an earlier release
+    sample: DataSample | None = None  # None for a stream of batches, in a plan, and if the run has stored none
     generation_size: int = 0  # positions of the batches that repeat the same prompts; see data/sources/generations.py
     can_regroup: bool = False  # the learner can make its generations from any prompts; in a plan, that it must
     same_as: str = ""  # set by the syncer: the dataset of the run that the user has declared this one to be
@@ -268,11 +253,6 @@ class DataSpec(NamedTuple):
             block_size=scaled(self.block_size),
             generation_size=scaled(self.generation_size),
         )
-
-    @property
-    def lacks_content_keys(self) -> bool:
-        """Whether the learner has to hash its files before a run with keys of version 1 can recognize them."""
-        return self.shards is not None and self.shards.content_keys is None
 
     @property
     def unit(self) -> str:

@@ -26,7 +26,7 @@ class RecipeBatch(NamedTuple):
         learner_id: The learner whose script has this batch, or None if ``recipe_batch_size`` states it.
         is_settled: False until that learner has completed a step of a known size.
         is_known: False if that learner does not know its batch. Each step of any learner then counts as one example.
-        steps_per_token: Set only while a run of format 7 is migrated. See ``syncer/history/recipe_position.py``.
+        steps_per_token: Set only until ``storage/migrations/recipe.py`` has found the position of a converted run.
         num_by_hand: The accumulation that ``size`` has been multiplied by, or 0 while no learner has shown it.
         count_varies: The recipe changes its accumulation over time, so that of a later learner says nothing about it.
     """

@@ -13,15 +13,16 @@ from msgspec import UNSET, Struct, UnsetType, field
 
 from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.rules import ARITHMETIC_VERSION
+from hf_diloco.core.spans import Spans
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.damping_obstacle import DampingObstacle
-from hf_diloco.protocol.data_records import DataPlan, DataSpec
+from hf_diloco.protocol.data_records import DataPlan, DataSpec, StepData
 from hf_diloco.protocol.discard_reason import DiscardReason
-from hf_diloco.protocol.messages import DataReport, RoundId, Version, WeightsId
+from hf_diloco.protocol.messages import RoundId, Version, WeightsId
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import Schedule, TrainingSpec
 from hf_diloco.protocol.traits import Trait
@@ -206,11 +207,26 @@ class DataJoin(Event, kw_only=True, tag="data_join"):
     bookmark: str = ""  # that the dataset starts from
 
 
+class StoredReport(Struct, kw_only=True):
+    """What the syncer has accepted of a ``DataReport`` message, which describes the fields."""
+
+    first_record: int
+    steps: tuple[StepData, ...] = ()
+    held: Spans | None = None
+    epoch_ends: tuple[int, ...] = ()
+    is_settled: bool = False
+    settled_until: int = 0
+
+    def as_message(self) -> ms.DataReport:
+        """Return a message that has the same effect on the data's ledger."""
+        return ms.DataReport(**msgspec.structs.asdict(self))
+
+
 class Data(Event, kw_only=True, tag="data"):
     """Records the examples that a learner trained on or that were newly assigned to it."""
 
     learner_id: int
-    report: DataReport
+    report: StoredReport
 
 
 class Quarantined(Event, kw_only=True, tag="quarantined"):
@@ -432,11 +448,11 @@ def to_line(event: Event) -> dict[str, Any]:
 
 def from_line(line: Line, where: str = "The event tape") -> Event:
     """Parse a line of the tape into an event. Raise ``DiLoCoError``, prefixed with ``where``, if it is invalid."""
-    line = migrate_event(line)
     kind = KINDS.get(str(line.get("kind")))
     try:
+        line = migrate_event(line)
         return msgspec.convert(line, kind) if kind else msgspec.convert({"seconds": line.get("seconds", 0.0)}, Event)
-    except msgspec.ValidationError as error:
+    except (msgspec.ValidationError, LookupError, TypeError, AttributeError) as error:
         raise DiLoCoError(
             f"{where} has an invalid {line.get('kind')!r} event: {error}. Restore the tape from a backup."
         ) from None

@@ -16,7 +16,7 @@ from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
 from hf_diloco.protocol.length import Epochs, LoopSteps, RecipeSteps, RunLength, Steps, Tokens, Unit
 from hf_diloco.protocol.link_meter import probe_bytes
-from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello, Welcome
+from hf_diloco.protocol.messages import Hello, Welcome
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.syncer.transfers.flow import min_num_fragments
 from hf_diloco.storage import events
@@ -86,11 +86,11 @@ class RunSpec:
         config = config_from_stored(values["config"])
         try:
             hello = msgspec.convert(values["hello"], StoredHello)
+            recipe = msgspec.convert(values["recipe"], RecipeBatch)
         except msgspec.ValidationError as error:
-            raise ConfigError(f"The run has stored an invalid description of its first learner: {error}.") from None
+            raise ConfigError(f"The run has stored an invalid first learner or recipe: {error}.") from None
         layout = FragmentLayout.build(dict(hello.shapes), config.num_fragments, adapters=hello.adapters)
         optional = {name: values[name] for name in _OPTIONAL if name in values}
-        recipe = _read_recipe(values, config, hello)
         return cls(config, layout, hello, int(values["learner_id"]), recipe=recipe, **optional)
 
     @property
@@ -146,7 +146,7 @@ class RunSpec:
 
     def awaits_stage(self, run_key: str) -> bool:
         """Return whether no learner has joined since the run got this key."""
-        return run_key != self.training_key.removesuffix(".0")  # 2 epochs may have been stored as 2.0
+        return run_key != self.training_key
 
     def set_training(self, event: events.Training) -> None:
         """Replace the optimizer settings and the traits that the learners share."""
@@ -162,11 +162,6 @@ class RunSpec:
         """
         if self.hello.frozen is None and hello.constants_digest == self.hello.constants_digest:
             self.hello = dataclasses.replace(self.hello, frozen=hello.frozen)
-
-    @property
-    def legacy_digest(self) -> str:
-        """The digest of the frozen parameters if an earlier release computed it, which learners check themselves."""
-        return "" if self.hello.constants_digest.startswith(DIGEST_PREFIX) else self.hello.constants_digest
 
     def layout_event(self, *, is_simulated: bool = False) -> events.Layout:
         """Build the tape event that describes the model layout."""
@@ -206,7 +201,6 @@ class RunSpec:
             wants_files=self.has_new_tokenizer,
             data=plan,
             syncer_shards=config.syncer_shards,
-            legacy_digest=self.legacy_digest,
         )
 
     def extend(self, learner_id: int, hello: Hello) -> bool:
@@ -225,18 +219,6 @@ class RunSpec:
 
 def _first_recipe(config: SyncerConfig, learner_id: int, hello: StoredHello) -> RecipeBatch:
     return RecipeBatch.proposed_by(learner_id, hello.step, config.recipe_learners, hello.recipe_step)
-
-
-def _read_recipe(values: Mapping[str, Any], config: SyncerConfig, hello: StoredHello) -> RecipeBatch:
-    if values.get("recipe") is not None:
-        try:
-            return msgspec.convert(values["recipe"], RecipeBatch)
-        except msgspec.ValidationError as error:
-            raise ConfigError(f"The run has stored an invalid batch of its recipe: {error}.") from None
-    recipe = _first_recipe(config, int(values["learner_id"]), hello)
-    # Format 7 always used the batch of the first learner, and converted tokens to steps by the ratio of two totals.
-    steps_per_token = values.get("reported_recipe_steps", 0.0) / (values.get("reported_tokens") or math.inf)
-    return recipe._replace(steps_per_token=steps_per_token)
 
 
 def layout_of(

@@ -34,6 +34,7 @@ from hf_diloco.storage.fragment_files import write_initial
 from hf_diloco.storage.global_model.initialization import InitialModel
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import Journal
+from hf_diloco.storage.migrations.frozen_digests import digest_to_check
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
@@ -298,8 +299,9 @@ class RunCoordinator:
         run_key = self._run_key
         self.shared_progress.begin_stage(learner_id, hello, run_key)
         welcome = self.run_spec.welcome(self.view.incarnation, self.outer_step, plan)
-        welcome = replace(welcome, shares_auxiliary=not welcome.legacy_digest, run_key=run_key, ancestry=self.ancestry)
-        welcome = replace(welcome, has_peers=self._has_peers(learner_id))
+        welcome = replace(welcome, run_key=run_key, ancestry=self.ancestry, has_peers=self._has_peers(learner_id))
+        digest = digest_to_check(self.run_spec.hello.constants_digest)
+        welcome = replace(welcome, digest_to_check=digest, shares_auxiliary=not digest)
         self._links.send(to_welcome, stamped(welcome, 0, time.monotonic()))
         if decision.accounted or decision.warning:
             self._links.send([learner_id], ms.CheckpointAhead(accounted=decision.accounted))

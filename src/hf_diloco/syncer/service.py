@@ -28,6 +28,7 @@ from hf_diloco.protocol.syncer.ending.stages import RunPhase
 from hf_diloco.protocol.syncer.membership.hangs import only_stalled_remain
 from hf_diloco.storage import events
 from hf_diloco.storage.global_model.copies import HeldCopies
+from hf_diloco.storage.migrations.streams import in_keys_of_run, missing_key_versions
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec, layout_of
@@ -458,9 +459,10 @@ class Syncer:
             self._admit(learner_id, hello)
 
     def _admit(self, learner_id: int, hello: ms.Hello) -> None:
-        if self._run.data.needs_content_keys(hello):
-            self._links.send([learner_id], ms.SendContentKeys())
+        if versions := missing_key_versions(self._run.data.state, hello):
+            self._links.send([learner_id], ms.SendFileKeys(versions=versions))
             return
+        hello = in_keys_of_run(self._run.data.state, hello)
         if refusal := self._run.refusal_by_history(hello):
             if refusal.is_run_lost:
                 self._reject_other_run(learner_id, hello, refusal.reason)

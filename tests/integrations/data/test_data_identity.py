@@ -15,8 +15,11 @@ from torch.utils.data import DataLoader
 from trl.trainer.utils import RepeatSampler, repeat_iterable_dataset
 
 from hf_diloco.data.leases.identity import first_difference, is_same_dataset, position_conflict
+from hf_diloco.data.sources import streams
 from hf_diloco.data.sources.fingerprint import probe_table
 from hf_diloco.protocol.data_records import DataPlan, DataSpec
+from hf_diloco.storage.events import from_line
+from hf_diloco.storage.migrations.file_keys import with_key_version
 
 pytestmark = pytest.mark.fast
 
@@ -157,14 +160,15 @@ def test_learners_share_a_dataset_whose_floats_are_rounded_differently(run, no_s
     assert not run.lines("warning")
 
 
-def test_run_with_the_file_keys_of_release_0_5_continues(run, tmp_path, monkeypatch):
+@pytest.mark.parametrize("version", [0, 1], ids=["release 0.4", "release 0.5"])
+def test_run_with_earlier_file_keys_continues(run, tmp_path, monkeypatch, version):
     for file in range(4):
         table(240).shard(4, file).to_json(tmp_path / f"{file}.jsonl")
     pattern = str(tmp_path / "*.jsonl")
     stream = datasets.load_dataset("json", data_files=pattern, split="train", streaming=True, cache_dir=tmp_path)
     with monkeypatch.context() as earlier:
-        for module in ("sources.streams", "readers.files.split_stream"):
-            earlier.setattr(f"hf_diloco.data.{module}.KEY_VERSION", 1)
+        with_files = streams._with_files
+        earlier.setattr(streams, "_with_files", lambda *args: with_key_version(with_files(*args), version))
         first = run()
         first.train(before := learner(first, 0, stream, max_steps=8))
     second = run(may_extend=True)
@@ -172,6 +176,7 @@ def test_run_with_the_file_keys_of_release_0_5_continues(run, tmp_path, monkeypa
     num_read = len(reads(before, after))
     assert num_read == reads(before, after).total() > len(reads(before)) > 0
     assert coverage(second) == [(num_read, 0, None)]
+    assert {from_line(line).plan.spec.shards.version for line in second.lines("data_join")} == {version}
     assert not second.lines("warning")
 
 

@@ -8,6 +8,7 @@ from transformers import TrainerCallback
 
 from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.storage.migrations.frozen_digests import digest_for_check
 
 pytestmark = pytest.mark.fast
 
@@ -30,7 +31,7 @@ def frozen_model(fill):
 def test_legacy_digest_is_unchanged():
     frozen = torch.nn.Parameter(torch.arange(100_000).remainder(256).bfloat16().view(4, -1), requires_grad=False)
     model = torch.nn.ParameterList([torch.ones(1), frozen])
-    assert ModelParameters(model).auxiliary_digest(is_legacy=True) == "5bf483701b715ebb30a46be571c96d0b"  # of 0.2.0
+    assert digest_for_check(ModelParameters(model).frozen_values()) == "5bf483701b715ebb30a46be571c96d0b"  # of 0.2.0
 
 
 @pytest.mark.parametrize("is_legacy", [False, True])
@@ -45,8 +46,8 @@ def test_mismatched_frozen_weights_are_detected(run, monkeypatch, is_legacy):
         run.trainer(learner_id, StopAfterJoining(), model=models[learner_id]).train()
 
     with monkeypatch.context() as patch:
-        digest = ModelParameters.auxiliary_digest
-        patch.setattr(ModelParameters, "auxiliary_digest", lambda self, **_: digest(self, is_legacy=is_legacy))
+        if is_legacy:
+            patch.setattr(ModelParameters, "auxiliary_digest", lambda self: digest_for_check(self.frozen_values()))
         with pytest.raises(Joined):
             join(0, 0.5)
     with pytest.raises(LearnerRefusedError, match="Load the same base model") if is_legacy else pytest.raises(Joined):

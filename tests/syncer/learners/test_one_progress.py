@@ -103,7 +103,7 @@ def train_two_sites(*step_seconds):
     models, run = start(*step_seconds, data=DataSpec("data", "random", 40, 1, num_epochs=1), expected_learners=2)
     site = run.processes[1]
     site.hello = replace(site.hello, data=site.hello.data._replace(dataset="own"))
-    site.state.hello_with(site.hello.data)
+    site.state.hello_with(data=site.hello.data)
     run.cut(1, 0)
     finish(run)
     return models
@@ -174,7 +174,7 @@ def test_slow_site_with_its_own_corpus_is_awaited_for_one_upload():
     _, run, warnings = with_slow_link(400, **LENGTHS["epochs"])
     site = run.processes[1]
     site.hello = replace(site.hello, data=site.hello.data._replace(dataset="own"))
-    site.state.hello_with(site.hello.data)
+    site.state.hello_with(data=site.hello.data)
     run.cut(1, 0)
     finish(run)
     assert run.saved_at - run.processes[0].milestones.first_step_at < 123 + 400

@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 
 from hf_diloco.core.spans import SpanSet, size_of
-from hf_diloco.data.leases.catalog import Catalog, Component, digest_of
+from hf_diloco.data.leases.catalog import Catalog
 from hf_diloco.data.leases.state import DatasetState
 from hf_diloco.protocol.data_records import COMPONENT_SIZE, DataSpec
 
@@ -24,7 +24,7 @@ _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 class Bookmark(msgspec.Struct, frozen=True, array_like=True):
     """The examples that a run has trained on."""
 
-    stream: str  # only from release 0.4.0, which wrote no second line: a digest of the files and the seed
+    label: str  # empty; see storage/migrations/streams.py
     start: _Count  # of the `DataSpec` that the order was drawn with
     trained: list[tuple[_Count, _Count]]
     num_skipped: _Count
@@ -53,10 +53,10 @@ def read_bookmark(text: str, spec: DataSpec) -> DatasetState | None:
     position, _, files = text.partition("\n")
     try:
         bookmark = msgspec.json.decode(position, type=Bookmark)
-        catalog = msgspec.json.decode(files, type=Catalog) if files else _unchanged_catalog(bookmark, spec)
+        catalog = msgspec.json.decode(files, type=Catalog)
     except msgspec.DecodeError:
         return None
-    if catalog is None or catalog.seed != spec.seed + bookmark.start or not catalog.is_valid():
+    if catalog.seed != spec.seed + bookmark.start or not catalog.is_valid():
         return None
     trained = SpanSet.of(bookmark.trained)
     is_consistent = bookmark.num_skipped + bookmark.num_empty <= size_of(trained)
@@ -66,7 +66,7 @@ def read_bookmark(text: str, spec: DataSpec) -> DatasetState | None:
         component.num_trained = count
     assert spec.shards is not None
     return DatasetState(
-        spec._replace(start=bookmark.start, shards=spec.shards.as_version(catalog.version).without_files()),
+        spec._replace(start=bookmark.start, shards=spec.shards._replace(version=catalog.version).without_files()),
         trained=trained,
         read=SpanSet.of(trained),
         num_skipped=bookmark.num_skipped,
@@ -74,14 +74,3 @@ def read_bookmark(text: str, spec: DataSpec) -> DatasetState | None:
         num_empty_first=bookmark.num_empty_first,
         catalog=catalog,
     )
-
-
-def _unchanged_catalog(bookmark: Bookmark, spec: DataSpec) -> Catalog | None:
-    """Rebuild the catalog for a bookmark of release 0.4.0, which is possible if the files have not changed."""
-    assert spec.shards is not None
-    files = spec.shards.as_version(0)
-    if bookmark.stream != digest_of([files.family, str(spec.seed), *files.keys]):
-        return None
-    catalog = Catalog(files.family, spec.seed + bookmark.start, [Component() for _ in files.keys])
-    catalog.register(files._replace(digest=digest_of(files.keys), epochs=(0,) * len(files.keys)), ())
-    return catalog

@@ -111,7 +111,6 @@ class Catalog:
     family: str
     seed: int
     components: list[Component]
-    samples: dict[str, str] = field(default_factory=dict)  # from release 0.4.0, which did not keep them by source
     newest: str = ""  # digest of the list of the learner that joined last
     version: int = 0  # see FileList.version
 
@@ -138,7 +137,6 @@ class Catalog:
         for number, name in zip(files.component_numbers, files.names, strict=False):
             self.components[number].name = name
         self.newest = files.digest
-        self.samples = {key: digest for key, digest in files.samples if ":" not in key} | self.samples
         kept = {*in_use, self.newest}
         for component in self.components:
             component.listed = {digest: listed for digest, listed in component.listed.items() if digest in kept}

@@ -51,8 +51,7 @@ class FileStock(Stock):
     def __init__(self, spec: DataSpec, plan: DataPlan) -> None:
         super().__init__(spec.step_size)
         assert spec.shards is not None
-        assert plan.spec.shards is not None
-        self._files = files = spec.shards.as_version(plan.spec.shards.version)
+        self._files = files = spec.shards
         sources = range(len(files.keys))
         self._block_size = plan.spec.step_size  # in which learners divide a shared file during an outage
         self._max_open = max(plan.num_open_shards // len(sources), 1)

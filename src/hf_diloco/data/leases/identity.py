@@ -17,7 +17,7 @@ _TOKEN_COLUMNS = ("input_ids", "chosen_ids", "completion_ids")
 def find_dataset(datasets: Mapping[str, DatasetState], spec: DataSpec) -> str | None:
     """Return the name of the dataset that ``spec`` describes, among those that are not leased by file."""
     known = {name: data.spec for name, data in datasets.items() if data.catalog is None}
-    for name in (spec.same_as, spec.alias, spec.dataset):  # a run of an earlier release has only a fingerprint
+    for name in (spec.same_as, spec.alias, spec.dataset):  # A run may have stored no sample.
         if name in known:
             return name
     return next((name for name, other in known.items() if is_same_dataset(spec, other)), None)

@@ -11,7 +11,6 @@ therefore count as different datasets.
 from __future__ import annotations
 
 import re
-from collections import defaultdict
 from typing import NamedTuple
 
 from hf_diloco.core.spans import positions_of
@@ -31,10 +30,7 @@ class Changes(NamedTuple):
 
 def matched(catalog: Catalog, files: FileList) -> FileList | None:
     """Assign each of a learner's sources a known or new component. Return None if none of them is known."""
-    if _NUM_SOURCES.sub("", files.family) != _NUM_SOURCES.sub("", catalog.family):
-        return None
-    files = files.as_version(catalog.version)
-    if _differs_from_shared_samples(catalog, files):
+    if files.version != catalog.version or _NUM_SOURCES.sub("", files.family) != _NUM_SOURCES.sub("", catalog.family):
         return None
     numbers: dict[int, int] = {}
     for *_, source, number in sorted(_candidates(catalog, files)):
@@ -74,11 +70,3 @@ def _candidates(catalog: Catalog, files: FileList) -> list[tuple[int, bool, int,
             if num_common and all(component.samples.get(key, digest) == digest for key, digest in samples.items()):
                 candidates.append((-num_common, source != number, source, number))
     return candidates
-
-
-def _differs_from_shared_samples(catalog: Catalog, files: FileList) -> bool:
-    """Compare with the samples that name no source. Such a sample must fit one of the files that have its key."""
-    digests = defaultdict(set)
-    for name, digest in files.samples:
-        digests[name.rpartition(":")[2]].add(digest)
-    return any(key in digests and digest not in digests[key] for key, digest in catalog.samples.items())

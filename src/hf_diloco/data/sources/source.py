@@ -96,12 +96,6 @@ class Source:
         batch_size = math.ceil(self.batch_size * spec.num_copies / self.spec.num_copies)
         return replace(self, spec=spec, batch_size=batch_size)
 
-    def spec_with_content_keys(self) -> DataSpec:
-        """Describe a stream of files for a run that release 0.5.0 started. This opens every local file."""
-        assert self.split is not None
-        assert self.spec.shards is not None
-        return self.spec._replace(shards=self.spec.shards._replace(content_keys=self.split.as_version(1).keys))
-
     def collate(self, examples: list[Any]) -> Any:
         """Make a batch in the training process."""
         with without_tokenizer_threads() if self.loader.num_workers else contextlib.nullcontext():

@@ -100,7 +100,7 @@ def _with_files(source: Source, survey: FileSurvey | None) -> Source:
     listing = digest_of(sorted(split.names))
     if survey is None or survey.listing != listing:
         survey = FileSurvey(listing, split.digests, split.samples(), _probe_files(source.dataset))
-    keys, former_keys = split.keys, split.as_version(0).keys
+    keys = split.keys
     num_batches = 2 + (source.loader.prefetch_factor or 0)  # one is trained on, and one is read ahead
     shards = FileList(
         f"{_FAMILY}-{len(keys)}",
@@ -108,11 +108,9 @@ def _with_files(source: Source, survey: FileSurvey | None) -> Source:
         survey.samples,
         num_readers,
         version=KEY_VERSION,
-        former_keys=() if former_keys == keys else former_keys,
         names=tuple(source_name([one.label for one in part.shards.values()]) for part in split.components),
         weights=tuple(part.weight for part in split.components),
         num_prefetched=num_batches * source.batch_size // source.num_ranks,
-        content_keys=None if any(name.local_path for name in split.names) else (),
     )
     return replace(source, split=split, survey=survey, spec=source.spec._replace(shards=shards))
 

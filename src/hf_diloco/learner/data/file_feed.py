@@ -17,6 +17,7 @@ from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.model.gathering import all_gather
 from hf_diloco.protocol.data_records import FILE_SIZE, DataFault, FileEnd, Lease, Need, RowCount, rest_of_file
+from hf_diloco.storage.migrations.file_keys import with_key_version
 
 _MAX_NAMED_LEASES = 1 << 14
 
@@ -46,7 +47,8 @@ class FileFeed(DataFeed):
             shared = [source.split.digests]
             dist.broadcast_object_list(shared, src=0, group=group)
             source.split.digests.update(shared[0])
-        self._reader = FileReader(source, self._plan)
+        assert self._plan.spec.shards is not None
+        self._reader = FileReader(with_key_version(source, self._plan.spec.shards.version), self._plan)
         self.sizes = self._reader.sizes
         self._is_due = False  # a step has ended since the readers were last given their new windows
         self._epoch = 0  # of the last batch that the loop received

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import math
 import warnings
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
@@ -47,10 +46,10 @@ from hf_diloco.learner.model.stored import (
 from hf_diloco.learner.model.subclasses import inner_bytes, is_opaque, is_wrapper
 from hf_diloco.learner.model.whole_reads import start_reading
 from hf_diloco.learner.model.zero import ZeroTensor, check_engine, is_zero
-from hf_diloco.protocol.messages import DIGEST_PREFIX
 from hf_diloco.protocol.traits import FrozenTensor
-from hf_diloco.storage.base_model.digests import hash_tensor
+from hf_diloco.storage.base_model.digests import combined_digest, hash_tensor
 from hf_diloco.storage.base_model.frozen import describe_frozen
+from hf_diloco.storage.migrations.frozen_digests import digest_alias
 
 _WRAPPER_PREFIXES = ("_orig_mod.", "_checkpoint_wrapped_module.")  # torch.compile, activation checkpointing
 
@@ -99,10 +98,10 @@ class ModelParameters:
         self.adapters = tuple(map(_canonical, adapter_parameter_names(self.model)))  # for the merge rule
         self.adapter_names = self._adapter_names()  # PEFT only: saved name -> canonical name
         self._head_names = [_canonical(name) for name in head_names(self.model)] if self.adapter_names else []
-        # Only one of the two kinds is shared, because `earlier_digest` can match only one earlier release.
+        # Only one of the two kinds is shared, because sharing both would change the digests that runs store.
         derived = (inactive_adapter_names(self.model) or residual_names(self.model)) if self.adapter_names else []
         self._derived_names = set(map(_canonical, derived)) - set(self._head_names)
-        self.earlier_digest = ""  # of releases that did not share those tensors, by auxiliary_digest()
+        self.digest_alias = ""  # by auxiliary_digest()
         self.frozen_tensors: dict[str, FrozenTensor] = {}  # on rank 0, by auxiliary_digest()
         self._shared_digests: dict[str, str] = {}
         self._snapshots = Snapshots()
@@ -338,36 +337,36 @@ class ModelParameters:
         wanted = {*self.adapter_names.values(), *self._head_names, *self._derived_names}
         return (found for found in readable if found[0] in wanted)
 
-    def auxiliary_digest(self, *, is_legacy: bool = False) -> str:
-        """Hash the frozen parameters and buffers to identify the base model. Non-zero ranks return an empty string.
+    def frozen_values(self) -> Iterator[tuple[str, Tensor, tuple[int, ...]]]:
+        """Yield the name, values and shape of each frozen parameter and buffer on rank 0. All ranks must iterate.
 
-        For tensors that are uploaded to the syncer, only the name and shape are included (see :meth:`shared_digests`).
-        Floating-point dtypes are ignored, because FSDP2 and DeepSpeed may upcast a bf16 checkpoint to fp32. Running
-        statistics are skipped, because they differ in a learner that resumes from its own checkpoint. Set ``is_legacy``
-        to hash all values with the slower algorithm used by earlier releases.
+        Running statistics are skipped, because they differ in a learner that resumes from its own checkpoint.
         """
-        digest = hashlib.blake2b(digest_size=16)
-        earlier = digest.copy()
-        shared = self.saved_names()
         for name, stored, is_running in self._all_auxiliary():
             whole = None if is_running else self._to_hash(name, stored)
-            if whole is None:
-                continue
-            hashed = hash_tensor(whole, stored.shape, is_legacy=is_legacy)
-            identity = hashed
-            if name in shared and not is_legacy:
+            if whole is not None:
+                yield name, whole, stored.shape
+
+    def auxiliary_digest(self) -> str:
+        """Hash the :meth:`frozen_values` to identify the base model. Non-zero ranks return an empty string.
+
+        For tensors that are uploaded to the syncer, only the name and shape are included (see :meth:`shared_digests`).
+        Floating-point dtypes are ignored, because FSDP2 and DeepSpeed may upcast a bf16 checkpoint to fp32.
+        """
+        shared = self.saved_names()
+        identities, derived = {}, {}
+        for name, whole, shape in self.frozen_values():
+            identities[name] = hashed = hash_tensor(whole, shape)
+            if name in self._derived_names:
+                derived[name] = hashed
+            if name in shared:
                 self._shared_digests[name] = hashed.hex()
-                identity = repr(stored.shape).encode()
-                self.frozen_tensors[name] = FrozenTensor(name, stored.shape)
-            elif not is_legacy:
-                self.frozen_tensors[name] = describe_frozen(name, whole, stored.shape, hashed)
-            digest.update(name.encode() + b"\0" + identity)
-            earlier.update(name.encode() + b"\0" + (hashed if name in self._derived_names else identity))
-        if self._derived_names and not is_legacy:
-            self.earlier_digest = DIGEST_PREFIX + earlier.hexdigest()
-        if self.gathering.rank:
-            return ""
-        return digest.hexdigest() if is_legacy else DIGEST_PREFIX + digest.hexdigest()
+                identities[name] = repr(shape).encode()
+                self.frozen_tensors[name] = FrozenTensor(name, shape)
+            else:
+                self.frozen_tensors[name] = describe_frozen(name, whole, shape, hashed)
+        self.digest_alias = digest_alias(identities, derived)
+        return "" if self.gathering.rank else combined_digest(identities)
 
     def shared_digests(self) -> dict[str, str]:
         """Return the hash of each frozen tensor that the syncer stores. Call :meth:`auxiliary_digest` first."""

@@ -22,7 +22,6 @@ from typing import Any
 from hf_diloco.errors import LearnerRefusedError, MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.damping_obstacle import DampingObstacle
-from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.learner import life_cycle
 from hf_diloco.protocol.learner.auxiliary_budget import AuxiliaryBudget
 from hf_diloco.protocol.learner.auxiliary_fetch import AuxiliaryFetch
@@ -284,9 +283,9 @@ class LearnerState:
             download_seconds_per_byte=self.link.download_meter.seconds_per_byte,
         )
 
-    def hello_with(self, data: DataSpec) -> ms.Hello:
-        """Replace the description of the training data, and return the ``Hello`` that starts this connection again."""
-        self._hello = replace(self._hello, data=data)
+    def hello_with(self, **changes: Any) -> ms.Hello:
+        """Replace fields of the learner's description, and return the ``Hello`` that starts this connection again."""
+        self._hello = replace(self._hello, **changes)
         return self.link_up()
 
     def link_down(self, now: float, *, is_starting: bool = False) -> None:
@@ -395,7 +394,7 @@ class LearnerState:
                 f"The syncer now serves a different run, with {message.num_fragments} fragments instead of "
                 f"{self.welcome.num_fragments}. Restart this learner to join it."
             )
-        elif message.legacy_digest not in ("", self.welcome.legacy_digest):
+        elif message.digest_to_check not in ("", self.welcome.digest_to_check):
             raise LearnerRefusedError("The syncer now serves a different run. Restart this learner to join it.")
         # Until a run has published parameters it may begin again, with another id and data plan.
         if self.welcome is None or not self._holds_global_parameters or self.welcome.total_steps != message.total_steps:

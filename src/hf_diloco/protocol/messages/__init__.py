@@ -26,7 +26,7 @@ from hf_diloco.protocol.messages.versions import *
 
 Message = (
     Probe | SendProbes
-    | Hello | Welcome | CheckpointAhead | SendContentKeys | Refused | Start
+    | Hello | Welcome | CheckpointAhead | SendFileKeys | Refused | Start
     | SendValues | OfferBase | SupplyFragment | SupplyFile | Supplied
     | SupplyAuxiliary | NeedAuxiliary | AuxiliaryChanged | AuxiliaryUpdate | AuxiliaryReceived | Amended
     | Progress | Alive | SetSchedule | ScheduleApplied | Evaluate | Evaluated | TrainUntil

@@ -7,16 +7,13 @@ from dataclasses import dataclass, field
 
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.damping_obstacle import DampingObstacle
-from hf_diloco.protocol.data_records import DataPlan, DataSpec
+from hf_diloco.protocol.data_records import DataPlan, DataSpec, FileList
 from hf_diloco.protocol.messages.measuring import Stamped
 from hf_diloco.protocol.messages.versions import Rounding, Version
 from hf_diloco.protocol.recipe_batch import RecipePosition
 from hf_diloco.protocol.saved_work import SavedWork, Work
 from hf_diloco.protocol.schedule import Schedule, StepSpec, TrainingSpec
 from hf_diloco.protocol.traits import FrozenTensor, Trait
-
-# `Hello.constants_digest` starts with this. Earlier releases sent a bare BLAKE2b digest.
-DIGEST_PREFIX = "xxh3:"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,7 +25,7 @@ class Hello:
     shapes: tuple[tuple[str, tuple[int, ...]], ...]  # Each trainable tensor has a canonical name and a shape.
     adapters: tuple[str, ...] = ()  # These tensors belong to an adapter, such as LoRA.
     constants_digest: str  # This is a hash of the frozen parameters and persistent buffers.
-    earlier_digest: str = ""  # An earlier release computed this hash instead, if it is not empty.
+    digest_alias: str = ""  # A run may know the same tensors by this hash, if it is not empty.
     frozen: tuple[FrozenTensor, ...] | None = None  # These are compared if the hashes differ. `None` means unknown.
     traits: tuple[Trait, ...] = ()  # These describe its libraries, tokenizer, labels and adapter.
     total_steps: int | None  # The script asks for this many steps. With `None`, it accepts the syncer's value.
@@ -42,6 +39,7 @@ class Hello:
     data: DataSpec | None = None  # The syncer should distribute this training set.
     why_undivided: str = ""  # This clause says why it cannot. It is empty if the user has turned distribution off.
     has_own_data: bool = False  # Its data is a partition, or its user says that no other learner needs to have it.
+    other_files: tuple[FileList, ...] = ()  # These answer `SendFileKeys`.
     declares_same_data: bool = False  # Its user says that the run has this training set, whatever its fingerprint.
     bookmark: str = ""  # Its checkpoint holds this `DataLease.bookmark`.
     resumed_at: int = 0  # Its checkpoint was saved at this global step.
@@ -113,7 +111,7 @@ class Welcome(Stamped):
     data: DataPlan | None = None  # Without a plan, the learner samples its data itself.
     syncer_shards: int = 1
     shares_auxiliary: bool = False  # The syncer answers NeedAuxiliary.
-    legacy_digest: str = ""  # In a run of an earlier release, the learner compares its frozen tensors with this.
+    digest_to_check: str = ""  # If the syncer cannot compare the frozen tensors, the learner compares them with this.
     run_key: str = ""  # This identifies the run and its length, so it changes after an extension or a rollback.
     ancestry: Ancestry = field(default_factory=Ancestry)
     weight_decay_factor: float = 1.0  # This applies until the first `SetSchedule`.
@@ -133,8 +131,10 @@ class CheckpointAhead:
 
 
 @dataclass(frozen=True, kw_only=True)
-class SendContentKeys:
-    """Asks a learner to repeat its ``Hello`` with the keys by which a run of release 0.5.0 knows local files."""
+class SendFileKeys:
+    """Asks a learner to repeat its ``Hello`` with ``other_files``, because the run knows files by other keys."""
+
+    versions: tuple[int, ...]  # See `FileList.version`.
 
 
 @dataclass(frozen=True, kw_only=True)

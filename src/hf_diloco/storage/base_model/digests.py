@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import torch
 import xxhash
 from torch import Tensor, nn
 
+DIGEST_PREFIX = "xxh3:"
 _DOWNLOAD_SIZE = 1 << 22  # values
 _CONVERSION_SIZE = 1 << 16  # values; small enough for the processor's cache
 _SAMPLE_SIZE = 256  # values per tensor
 
 
-def hash_tensor(tensor: Tensor, shape: tuple[int, ...], *, is_legacy: bool = False) -> bytes:
-    """Hash the shape and values of a tensor on any device. Half-precision values are converted to fp32 first.
-
-    XXH3 is used by default. Set ``is_legacy`` to use the much slower BLAKE2b for compatibility with earlier releases.
-    """
+def hash_tensor(tensor: Tensor, shape: tuple[int, ...], new_digest: Callable[[], Any] = xxhash.xxh3_128) -> bytes:
+    """Hash the shape and values of a tensor on any device. Half-precision values are converted to fp32 first."""
     dtype = torch.float32 if tensor.dtype in (torch.bfloat16, torch.float16) else tensor.dtype
-    digest = hashlib.blake2b(digest_size=16) if is_legacy else xxhash.xxh3_128()
+    digest = new_digest()
     digest.update(f"{dtype}\0{shape}\0".encode())
     scratch = torch.empty(min(tensor.numel(), _CONVERSION_SIZE), dtype=dtype, device="cpu")
     content = scratch.view(torch.uint8).numpy().data
@@ -28,7 +27,15 @@ def hash_tensor(tensor: Tensor, shape: tuple[int, ...], *, is_legacy: bool = Fal
         for values in torch.split(chunk.cpu(), _CONVERSION_SIZE):
             target = scratch if values.shape == scratch.shape else scratch[: len(values)]
             digest.update(content[: target.copy_(values).nbytes])
-    return digest.digest()
+    return bytes(digest.digest())
+
+
+def combined_digest(identities: Mapping[str, bytes]) -> str:
+    """Return the digest of a base model, given what identifies each of its tensors."""
+    digest = hashlib.blake2b(digest_size=16)
+    for name, identity in identities.items():
+        digest.update(name.encode() + b"\0" + identity)
+    return DIGEST_PREFIX + digest.hexdigest()
 
 
 def sample_digest(trainable: Mapping[str, Tensor], frozen_digests: Mapping[str, str]) -> str:

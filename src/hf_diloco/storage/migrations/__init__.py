@@ -8,6 +8,8 @@
 | ``arithmetic`` | Nothing, but names the release that replays an old tape | ``tools/simulate/recording.py`` |
 | ``recipe`` | A run without a recipe | ``checkpoints`` |
 | ``runs``, ``scores`` | What needs the other files of a run | ``storage/saved_run.py`` |
+| ``streams``, ``file_keys`` | The keys of a stream's files, which need a learner's data | Both sides, at a join |
+| ``frozen_digests`` | The digest of the base model, which needs a learner's model | Both sides, at a join |
 | ``directory`` | The small files of a run directory | Their readers |
 | ``learner_checkpoints`` | Our entries in Trainer's checkpoints | ``integrations/trainer/`` |
 

@@ -14,9 +14,10 @@ from typing import Any
 import msgspec
 
 from hf_diloco.storage.migrations.chain import FIRST_FORMAT, Record, Step, migrate
-from hf_diloco.storage.migrations.recipe import add_recipe, set_recipe_learners
+from hf_diloco.storage.migrations.recipe import add_recipe, set_recipe_learners, store_batch_of_recipe
 from hf_diloco.storage.migrations.scores import scores_in
 from hf_diloco.storage.migrations.settings import migrate_settings
+from hf_diloco.storage.migrations.streams import convert_file_lists_of_checkpoint, keep_samples_by_source
 
 
 def migrate_checkpoint(index: Mapping[str, Any]) -> Record:
@@ -74,6 +75,12 @@ def _list_gone_learners(meta: Record) -> None:
     facts["gone_learners"] = sorted(absent) if may_have_left else []
 
 
+def _shorten_run_key(meta: Record) -> None:
+    """Write a length of 2 epochs as "2", which could be "2.0"."""
+    if "training_key" in meta["terms"]:
+        meta["terms"]["training_key"] = meta["terms"]["training_key"].removesuffix(".0")
+
+
 def _name_datasets_of_losses(meta: Record) -> None:
     facts = meta["facts"]
     if "loss_datasets" not in facts:
@@ -97,8 +104,12 @@ def _forget_traits_of_stages(meta: Record) -> None:
 STEPS = (
     Step(1, _convert_first_checkpoints),
     Step(3, _list_gone_learners),
+    Step(3, keep_samples_by_source),
+    Step(5, _shorten_run_key),
+    Step(7, store_batch_of_recipe),
     Step(9, _name_datasets_of_losses),
     Step(12, _join_scores),
+    Step(13, convert_file_lists_of_checkpoint),
     Step(13, _forget_traits_of_stages),
     Step(13, add_recipe),
 )

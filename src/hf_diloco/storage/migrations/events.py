@@ -8,6 +8,7 @@ from typing import Any
 from hf_diloco.storage.migrations.arithmetic import RETIRED_RULES
 from hf_diloco.storage.migrations.chain import Record, Step, migrate
 from hf_diloco.storage.migrations.settings import migrate_settings
+from hf_diloco.storage.migrations.streams import convert_file_lists_of_event
 
 
 def migrate_event(line: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -40,9 +41,15 @@ def _read_cause_from_reason(leave: Record) -> None:
     leave.setdefault("evicted", reason.startswith("evicted"))
 
 
+def _shorten_run_key(training: Record) -> None:
+    """Write a length of 2 epochs as "2", which could be "2.0"."""
+    training["run_key"] = training["run_key"].removesuffix(".0")
+
+
 # The steps of each kind of event.
 STEPS = {
     "start": (Step(13, _convert_settings),),
-    "data_join": (Step(13, _drop_replay_switches),),
+    "data_join": (Step(13, _drop_replay_switches), Step(13, convert_file_lists_of_event)),
     "leave": (Step(2, _read_cause_from_reason),),
+    "training": (Step(5, _shorten_run_key),),
 }

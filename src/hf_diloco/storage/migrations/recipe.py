@@ -15,6 +15,7 @@ from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import StepSpec
 from hf_diloco.storage.migrations.chain import Record
+from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.run_totals import Workload
 
 
@@ -32,6 +33,39 @@ def add_recipe(meta: Record) -> None:
     num_tokens = sum(sum(account["merged"].values()) for account in facts["accounts"])
     steps_per_token = max(_merged_step(meta) - first_step, 0) / (num_tokens or math.inf)
     terms["recipe"] = list(batch._replace(steps_per_token=steps_per_token))
+
+
+def store_batch_of_recipe(meta: Record) -> None:
+    """Format 7 always used the batch of the first learner, and converted tokens to steps by the ratio of two totals."""
+    terms = meta["terms"]
+    num_learners = terms["config"].get("recipe_learners")
+    if num_learners is None or terms.get("recipe") is not None:
+        return
+    first_step = terms["hello"].get("resumed_at", 0)
+    batch = RecipeBatch.proposed_by(terms["learner_id"], _first_step_spec(terms["hello"]), num_learners, first_step)
+    steps_per_token = terms.get("reported_recipe_steps", 0.0) / (terms.get("reported_tokens") or math.inf)
+    terms["recipe"] = list(batch._replace(steps_per_token=steps_per_token))
+
+
+def with_position(
+    recipe: RecipeBatch, run_spec: RunSpec, last_step: int, num_tokens: int, num_examples: float, work: Workload | None
+) -> RecipeBatch:
+    """Let a converted run count its examples from the step that its merged tokens amount to, its journal included."""
+    if recipe.steps_per_token is None:
+        return recipe
+    num_steps = num_tokens * recipe.steps_per_token or _steps_without_ratio(run_spec, last_step, work)
+    first_step = recipe.first_step + num_steps - num_examples / recipe.counted_size
+    return recipe._replace(first_step=first_step, is_settled=recipe.is_known and num_steps > 0, steps_per_token=None)
+
+
+def _steps_without_ratio(run_spec: RunSpec, last_step: int, workload: Workload | None) -> float:
+    """Estimate the recipe's steps in a run whose syncer died before its second checkpoint."""
+    num_global_steps = max(last_step - run_spec.hello.resumed_at, 0)
+    if workload is None:
+        return num_global_steps
+    if_undivided = workload.num_steps / run_spec.layout.num_fragments / run_spec.config.recipe_learners
+    # Learners divide their steps so that a global step is one of the recipe, as far as their accumulation allows.
+    return min(max(num_global_steps, if_undivided / run_spec.hello.step.num_parts), if_undivided)
 
 
 def set_recipe_learners(settings: Record, num_learners: int) -> None:

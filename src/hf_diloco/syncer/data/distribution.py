@@ -65,13 +65,6 @@ class Distribution:
         """Build the data assignments again from the whole tape, skipping merges that were lost."""
         self.restore(DataState(), _since_last_beginning(tape), merges)
 
-    def needs_content_keys(self, hello: ms.Hello) -> bool:
-        """Return whether the run, or the checkpoint that it starts from, knows files by keys that ``hello`` lacks."""
-        if hello.data is None or not hello.data.lacks_content_keys:
-            return False
-        datasets = [*self._ledger.state.datasets.values(), read_bookmark(hello.bookmark, hello.data)]
-        return any(data and data.catalog and data.catalog.version == 1 for data in datasets)
-
     @property
     def stop_reason(self) -> str | None:
         """Why learners are refused until the syncer restarts, if too much data is bad."""
@@ -165,7 +158,7 @@ class Distribution:
         is_new = (num_known, held, num_unmerged) != (reader.num_records, tuple(reader.held), len(reader.unmerged))
         if is_new or message.epoch_ends:
             first = max(num_known, message.first_record)
-            report = ms.DataReport(
+            report = events.StoredReport(
                 first_record=first,
                 steps=message.steps[first - message.first_record :],
                 held=None if message.held is None else tuple(reader.held),
@@ -188,7 +181,7 @@ class Distribution:
     def mixture_of(self, learner_id: int) -> str:
         """Like :meth:`dataset_of`, but return another name for other sources or weights, which have another loss."""
         reader = self.state.readers.get(learner_id)
-        # The first mixture has the plain name, under which releases before 0.12.0 stored its losses.
+        # The first mixture has the plain name.
         if reader is None or reader.mixture in ("", self.state.datasets[reader.dataset].first_mixture):
             return self.dataset_of(learner_id)
         return f"{reader.dataset} {reader.mixture}"
@@ -297,10 +290,7 @@ class Distribution:
     def _with_file_changes(self, learner_id: int, spec: DataSpec, *, keeps_keys: bool) -> DataSpec:
         """Complete a learner's list of files for the ledger and the tape, and say how it changes the stream."""
         assert spec.shards is not None
-        files, data = (
-            spec.shards._replace(former_keys=(), content_keys=()),
-            self._ledger.state.datasets.get(spec.dataset),
-        )
+        files, data = spec.shards, self._ledger.state.datasets.get(spec.dataset)
         if data is None or data.catalog is None:
             return spec._replace(shards=files._replace(epochs=(0,) * len(files.keys)))
         if data.catalog.knows(files.digest):
@@ -344,7 +334,7 @@ def replay_data(
                     _start_from(ledger, event.bookmark, event.spec)
                 ledger.join(event.learner_id, event.incarnation, event.spec)
             case events.Data() if not is_void and event.learner_id in ledger.state.readers:
-                ledger.record(event.learner_id, event.report)
+                ledger.record(event.learner_id, event.report.as_message())
             case events.Quarantined() if event.item.dataset in ledger.state.datasets:
                 ledger.skip(event.item)
     ledger.on_restart()

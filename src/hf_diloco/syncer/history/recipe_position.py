@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from hf_diloco.protocol.length import Count, WorkDone
 from hf_diloco.protocol.recipe_batch import RecipeBatch
+from hf_diloco.storage.migrations.recipe import with_position
 from hf_diloco.storage.saved_run import History, SavedRun
 from hf_diloco.syncer.status.accounting import Ledger
 
@@ -13,24 +14,10 @@ from hf_diloco.syncer.status.accounting import Ledger
 def stored_recipe(saved: SavedRun, history: History, ledger: Ledger) -> RecipeBatch:
     """Return the batch of a run's recipe. ``ledger`` holds the counts of ``saved`` and ``history``."""
     recipe = history.recipe or saved.run_spec.recipe
-    if recipe.steps_per_token is None:
-        return recipe
-    # The count of examples continues from the step that the run's tokens amount to.
-    num_steps = ledger.tokens_merged * recipe.steps_per_token or _steps_without_ratio(saved, history, ledger)
-    first_step = recipe.first_step + num_steps - ledger.examples_merged / recipe.counted_size
-    return recipe._replace(first_step=first_step, is_settled=recipe.is_known and num_steps > 0, steps_per_token=None)
-
-
-def _steps_without_ratio(saved: SavedRun, history: History, ledger: Ledger) -> float:
-    """Estimate the recipe's steps in a run whose syncer died before its second checkpoint."""
-    run_spec = saved.run_spec
     last_step = history.merges[-1].version.outer_step if history.merges else saved.facts.outer_step
-    num_global_steps = max(last_step - run_spec.hello.resumed_at, 0)
-    if ledger.workload is None:
-        return num_global_steps
-    if_undivided = ledger.workload.num_steps / run_spec.layout.num_fragments / run_spec.config.recipe_learners
-    # Learners divide their steps so that a global step is one of the recipe, as far as their accumulation allows.
-    return min(max(num_global_steps, if_undivided / run_spec.hello.step.num_parts), if_undivided)
+    return with_position(
+        recipe, saved.run_spec, last_step, ledger.tokens_merged, ledger.examples_merged, ledger.workload
+    )
 
 
 def stored_recipe_step(saved: SavedRun, history: History) -> int:

@@ -7,10 +7,12 @@ from pathlib import Path
 from typing import get_args
 
 from hf_diloco.core.fragments import first_difference
-from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello
+from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.traits import CHECKPOINT_TRAIT, WEIGHTS_TRAIT, Trait, TraitKind
+from hf_diloco.storage.base_model.digests import DIGEST_PREFIX
 from hf_diloco.storage.base_model.files import stored_digest
 from hf_diloco.storage.base_model.frozen import frozen_difference
+from hf_diloco.storage.migrations.frozen_digests import digest_to_check
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.learners.difference import Difference
 
@@ -120,8 +122,8 @@ def _differences(run_spec: RunSpec, hello: Hello, kind: TraitKind) -> dict[Trait
 
 def _base_difference(run_spec: RunSpec, hello: Hello) -> str | None:
     first = run_spec.hello
-    checks_itself = run_spec.legacy_digest and hello.constants_digest.startswith(DIGEST_PREFIX)
-    digests = (hello.constants_digest, hello.earlier_digest or hello.constants_digest)
+    checks_itself = digest_to_check(first.constants_digest) and hello.constants_digest.startswith(DIGEST_PREFIX)
+    digests = (hello.constants_digest, hello.digest_alias or hello.constants_digest)
     if checks_itself or first.constants_digest in digests:
         return None
     if first.frozen is not None and hello.frozen is not None:

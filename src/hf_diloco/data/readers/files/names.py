@@ -35,10 +35,15 @@ class FileName(NamedTuple):
     """How a file is shown to the user, and how it is recognized on other machines."""
 
     label: str
-    identity: str
-    former_identity: str  # in runs of release 0.4.0
+    place: str  # its URL, or the base name and size of a local file
+    selector: str = ""  # the member of an archive, and the query of a URL
     local_path: str = ""
     modified_at: float = 0.0  # of a local file; tells whether two ranks see the same one
+
+    @property
+    def identity(self) -> str:
+        """What tells the file from others without opening it."""
+        return self.place + self.selector
 
 
 def name_of(arguments: Sequence[Any]) -> FileName:
@@ -51,45 +56,36 @@ def name_of(arguments: Sequence[Any]) -> FileName:
     others = [value for value in values if not isinstance(value, str | PurePath)]
     digest = xxhash.xxh64_hexdigest(content_of(others)) if others else ""
     if not paths:
-        return FileName(f"shard {others[0] if others and isinstance(others[0], int) else digest}", digest, digest)
+        return FileName(f"shard {others[0] if others and isinstance(others[0], int) else digest}", digest)
     member, _, path = paths[0].rpartition("::")  # as in zip://member::archive
     member = member.partition("?")[0]
     if os.path.isfile(path):
         status = os.stat(path)
-        identity = f"{os.path.basename(path)} {status.st_size} {digest}"
-        return FileName(path, identity + member, identity, path, status.st_mtime)
+        return FileName(path, f"{os.path.basename(path)} {status.st_size} {digest}", member, path, status.st_mtime)
     path, _, query = _COMMIT.sub("", path).partition("?") if "://" in path else (path, "", "")
     # The query of a signed URL changes with every signature, while any other query may select the file.
     is_signed = any(_CREDENTIAL.search(parameter.partition("=")[0]) for parameter in query.split("&"))
-    identity = f"{path} {digest}"
-    return FileName(path[:300], identity + member + ("" if is_signed else query), identity)
+    return FileName(path[:300], f"{path} {digest}", member + ("" if is_signed else query))
 
 
 def keys_of(
-    names: Sequence[FileName], version: int = KEY_VERSION, digests: dict[FileName, str] | None = None
+    names: Sequence[FileName], digests: dict[FileName, str] | None = None, *, hashes_all: bool = False
 ) -> list[str]:
     """Return a distinct key for each file.
 
     A local file is opened only if its name and size may not identify it, because a file system that is linked to a
-    bucket fetches the whole file at its first access. Version 1 opened every local file, and version 0 none.
+    bucket fetches the whole file at its first access.
 
     Args:
         names: The files of one source.
-        version: The version of the keys.
         digests: The known digests of the content of files. Those that are computed are added to it.
+        hashes_all: Whether to open every local file.
     """
-    if version == 0:
-        return former_keys_of(names)
     counts = Counter(name.identity for name in names)
-    hashed = {name for name in names if name.local_path and (version == 1 or _is_ambiguous(name, counts))}
+    hashed = {name for name in names if name.local_path and (hashes_all or _is_ambiguous(name, counts))}
     digests = {} if digests is None else digests
     digests.update(_content_digests(hashed - digests.keys()))
-    return _numbered([(name.label, name.identity + (digests[name] if name in hashed else "")) for name in names])
-
-
-def former_keys_of(names: Sequence[FileName]) -> list[str]:
-    """Return the keys that release 0.4.0 gave the files."""
-    return _numbered([(name.label, name.former_identity) for name in names])
+    return numbered_keys([(name.label, name.identity + (digests[name] if name in hashed else "")) for name in names])
 
 
 def source_name(labels: Sequence[str]) -> str:
@@ -99,7 +95,7 @@ def source_name(labels: Sequence[str]) -> str:
     return "/".join(filter(None, parts[-2:]))
 
 
-def _numbered(names: Sequence[tuple[str, str]]) -> list[str]:
+def numbered_keys(names: Sequence[tuple[str, str]]) -> list[str]:
     """Return a key for each label and identity. Equal identities are numbered in the order of their labels."""
     keys = [""] * len(names)
     used: set[str] = set()

@@ -62,8 +62,7 @@ class FileReader:
 
     def __init__(self, source: Source, plan: DataPlan) -> None:
         assert source.split is not None
-        assert plan.spec.shards is not None
-        self.split = source.split.as_version(plan.spec.shards.version)
+        self.split = source.split
         self.sizes = BatchSizes(source.batch_size, source.num_ranks)
         self.ends: list[FileEnd] = []
         self.ended: list[tuple[Lease, int]] = []

@@ -9,8 +9,9 @@ that it does not know.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -19,7 +20,7 @@ import numpy as np
 import xxhash
 from datasets.features.features import require_decoding
 
-from hf_diloco.data.readers.files.names import KEY_VERSION, FileName, keys_of, name_of
+from hf_diloco.data.readers.files.names import FileName, keys_of, name_of
 from hf_diloco.data.readers.files.parquet import read_on_demand
 from hf_diloco.data.readers.files.storage import is_reachable
 from hf_diloco.data.readers.files.stream_stages import (
@@ -51,14 +52,17 @@ class NotSplittableError(Exception):
     """Raised when a stream cannot be read one file at a time. The message gives the reason."""
 
 
+_KeyFunction = Callable[[Sequence[FileName]], list[str]]
+
+
 class StreamFile(NamedTuple):
     """One file of a stream, and the stages that its rows pass through."""
 
     reader: Any  # the first stage, which holds the list of all files
     number: int  # in that list
     stages: tuple[Any, ...] = ()
-    name: FileName = FileName("", "", "")
-    version: int = KEY_VERSION  # see FileList.version
+    name: FileName = FileName("", "")
+    seeds_by_depth: bool = False  # A shuffle is seeded by its place among all stages, instead of among the shuffles.
 
     @property
     def label(self) -> str:
@@ -101,18 +105,16 @@ class SplitStream:
         self.ends_with_first = True
         self.digests = dict(digests or {})
         self._sources = [(weight, _named(shards)) for weight, shards in self._split(dataset._ex_iterable)]
-        self.components = self._components(KEY_VERSION)
+        self.components = self._components(partial(keys_of, digests=self.digests), seeds_by_depth=False)
         if len(self.components) > MAX_COMPONENTS:
             raise NotSplittableError(f"it mixes more than {MAX_COMPONENTS} datasets")
         self._template = dataset.skip(0)  # a copy with the same features, format and credentials
         vars(self._template).update(_ex_iterable=_pipeline(self._any_file(), 0, Tally()), _shuffling=None)
 
-    def as_version(self, version: int) -> SplitStream:
-        """Return this stream with the keys and the shuffling that a run of the given version uses."""
-        if version == KEY_VERSION:
-            return self
+    def with_keys(self, keys_for: _KeyFunction, *, seeds_by_depth: bool = False) -> SplitStream:
+        """Return this stream with other keys for the files of each source."""
         stream = copy(self)
-        stream.components = self._components(version)
+        stream.components = self._components(keys_for, seeds_by_depth=seeds_by_depth)
         return stream
 
     @property
@@ -164,14 +166,13 @@ class SplitStream:
             raise NotSplittableError(f"its shards hold fewer than {count} rows each")
         return tuple(samples)
 
-    def _components(self, version: int) -> list[WeightedFiles]:
-        """Return the files of each source by their keys, in an order that is the same for all versions."""
+    def _components(self, keys_for: _KeyFunction, *, seeds_by_depth: bool) -> list[WeightedFiles]:
+        """Return the files of each source by their keys, in an order that does not depend on the script's."""
         components = []
         for weight, shards in self._sources:
-            names = [shard.name for shard in shards]
-            keys, oldest_keys = keys_of(names, version, self.digests), keys_of(names, 0)
-            places = sorted((name.label, oldest_keys[index], index) for index, name in enumerate(names))
-            by_key = {keys[index]: shards[index]._replace(version=version) for *_, index in places}
+            keys = keys_for([shard.name for shard in shards])
+            in_order = sorted(zip(keys, shards, strict=True), key=lambda found: (found[1].label, found[0]))
+            by_key = {key: shard._replace(seeds_by_depth=seeds_by_depth) for key, shard in in_order}
             components.append(WeightedFiles(weight, by_key))
         return components
 
@@ -285,7 +286,7 @@ def _pipeline(shard: StreamFile, seed: int, tally: Tally) -> Any:
             stage.buffer_size = max(stage.buffer_size // MAX_OPEN_FILES, 1)
             # Mixing a source with others adds stages, which must not change the order within a half-read file.
             num_shuffles = sum(type(one).__name__ == _SHUFFLE for one in shard.stages[:depth])
-            stage.generator = np.random.default_rng([seed, num_shuffles if shard.version else depth])
+            stage.generator = np.random.default_rng([seed, depth if shard.seeds_by_depth else num_shuffles])
             stage = _with_counted_buffer(stage, tally) if is_mixed else stage
         if kind in _MAPS and not stage.iter_arrow and not inspect.iscoroutinefunction(stage.function):
             stage = GuardedMap(stage, tally)
