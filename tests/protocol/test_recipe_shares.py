@@ -55,6 +55,12 @@ def test_device_batch_is_divided_down_to_one_example(speeds, num_parts, counts, 
     assert batch_growth(8 * num_parts, contributors, counts) == pytest.approx(growth, abs=0.01)
 
 
+@pytest.mark.parametrize("speeds", [[1, 1], [1, 0.7], [5, 1, 1, 2]])
+def test_recipe_for_all_learners_keeps_their_device_batches(speeds):
+    contributors = [Contributor(speed, 8, 1, num_slices=8) for speed in speeds]
+    assert divide_batch(8 * len(speeds), contributors) == [1] * len(speeds)
+
+
 def test_learner_with_smaller_device_batch_takes_more_batches():
     assert divide_batch(16, [Contributor(1, 4, 4), Contributor(1, 1, 16)]) == [2, 8]
 

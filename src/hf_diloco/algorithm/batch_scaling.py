@@ -1,8 +1,8 @@
 """Keeps the batch of a recipe when more or fewer learners train it, and adapts the optimizer where that fails.
 
 The learners first divide the recipe's gradient accumulation in proportion to their speed. A learner whose share is 1.5
-batches alternates between one and two, and none takes more than its script. One whose share is less than a batch takes
-some of its examples, if its loss allows that, and at least one per rank. What remains is the *growth* G, the combined
+batches alternates between one and two, and none takes more than its script. If that is not enough, the slower ones take
+a part of a batch, if their loss allows it, down to one example per rank. What remains is the *growth* G, the combined
 batch over the recipe's. With a learner's examples per second r, its mean batch b and the recipe's batch B:
 
     G = Σ r / (B · n)        n = Σ r · (r / b) / Σ r
@@ -55,7 +55,16 @@ class Scaling(NamedTuple):
 
 
 def divide_batch(recipe_batch: float, contributors: Sequence[Contributor]) -> list[float]:
-    """Return how many parts of its step each learner takes on average, from one slice to all parts."""
+    """Return how many parts of its step each learner takes on average, from one slice to all parts.
+
+    Parts are sliced only if whole ones would enlarge the batch. In a recipe for all the learners, none is.
+    """
+    counts = _counts(recipe_batch, [one._replace(num_slices=1) for one in contributors])
+    is_enlarged = round(batch_growth(recipe_batch, contributors, counts), 2) > 1
+    return _counts(recipe_batch, contributors) if is_enlarged else counts
+
+
+def _counts(recipe_batch: float, contributors: Sequence[Contributor]) -> list[float]:
     step_seconds = recipe_batch / sum(one.examples_per_second for one in contributors)
     counts = [step_seconds * one.examples_per_second / one.part_size for one in contributors]
     whole_counts = [_nearest_whole(count, one) for count, one in zip(counts, contributors, strict=True)]
