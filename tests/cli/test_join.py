@@ -102,7 +102,7 @@ def test_printed_join_command_trains_an_unmodified_script(start, tmp_path):
     assert syncer.wait() == 0, syncer.tail()
     assert "attached DiLoCoCallback" in learner.log.read_text()
     assert re.search(
-        r"The run has finished after [\d:]+: recipe step 8 of 8\n"
+        r"The run has finished after [\d:]+: step 8 of 8\n"
         r"Trained on [\d,]+ tokens in \d+ examples; last training loss \d.*\n"
         r"Learner 0 spent .* finishing\nTime of .*\n.* merges.*\n"
         r"To free .*: rm -r .*my run/checkpoints.*\nThat keeps the model.*\nThe global model is in",
@@ -190,7 +190,7 @@ def test_syncer_without_learners_prints_no_placeholder_and_nothing_to_resume(sta
     syncer, _ = start_syncer(start)
     syncer.signal(signal.SIGTERM)
     assert syncer.wait() == 1
-    assert re.search(r"The run stopped early after [\d:]+: global step 0\nThere is no model", syncer.tail())
+    assert re.search(r"The run stopped early after [\d:]+: step 0\nThere is no model", syncer.tail())
     assert "resume" not in syncer.tail().partition("stopped early")[2]
 
 

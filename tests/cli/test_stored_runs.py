@@ -101,7 +101,7 @@ def test_old_runs_support_status_report_and_export(hf_diloco, tmp_path, release,
     assert code == 0
     position = f"step {status['outer_step']} of {status['total_steps']}"
     if recipe_steps := status.get("recipe_total_steps"):
-        position = f"recipe step {status['recipe_step']} of {recipe_steps}"
+        position = f"step {status['recipe_step']} of {recipe_steps}"
     assert f"{position} · {status['merges']} merges" in out
     assert f"learner 1: {'finished' if kind == 'finished' else 'disconnected'}," in out
 

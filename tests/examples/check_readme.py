@@ -54,13 +54,13 @@ If your script has DiLoCoCallback or DiLoCoPlugin, start each learner with:
 For an unedited script, or to restart a learner when it fails, use:
   hf-diloco join 127.0.0.1:* --token-file *runs/a/token train.py
 One step of the recipe has 16 examples (--recipe-batch-size).
-finished · recipe step 40 of 40 · * merges, the last from learner*
+finished · step 40 of 40 · * merges, the last from learner*
   network: * received, * sent
   learner 0: finished, loss *, * tokens merged, lr *
   learner 1: finished, loss *, * tokens merged, lr *
   data: 640 examples trained (1.00 epochs), * repeated, 0 unread; shared by learners 0, 1
   measured: no accidental repeats in * sampled examples
-The run has finished after *: recipe step 40 of 40
+The run has finished after *: step 40 of 40
 Trained on * tokens in 640 examples; last training loss *
 Learner 0 spent * from joining to its first step, * training and * finishing
 Learner 1 spent * from joining to its first step, * training and * finishing

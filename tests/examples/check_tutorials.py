@@ -136,7 +136,7 @@ def test_pretraining_stops_and_resumes(clone, corpus):
     total_steps = stopped["recipe_step"] + 60
     command = launch_command("--resume", total_steps).replace("launch", f"launch --total-steps {total_steps}")
     output = run(command, clone, DIRECT, forks=True)
-    assert re.search(f"The run has finished .*: recipe step {total_steps:,} of {total_steps:,}", output), output
+    assert re.search(f"The run has finished .*: step {total_steps:,} of {total_steps:,}", output), output
     assert status_of(run_dir)["coverage"][0]["num_trained"] > stopped["coverage"][0]["num_trained"] > 0
     names = {}
     exec(first_block(PRETRAINING, "generate("), names)

@@ -283,10 +283,10 @@ def roll_back(world: World, run: Run) -> None:
     else:
         _stop(world, list(run.learners))
     if not run.has_had("reshard") and (steps := run.checkpoint_steps()):
-        best_steps = [best.kept.checkpoint_step for best in run.promises.owed if best.kept.checkpoint_step in steps]
+        best_steps = [best.kept.named_step for best in run.promises.owed if best.kept.named_step in steps]
         returns_to_best = best_steps and world.scenario.ideal_loss is not None and world.rng.random() < 0.7
-        run.options["rollback_to"] = world.rng.choice(best_steps if returns_to_best else steps)
-        run.promises.roll_back(run.options["rollback_to"], run.job.lowest_costs)
+        run.options["rollback_to"] = world.rng.choice(best_steps if returns_to_best else list(steps))
+        run.promises.roll_back(steps[run.options["rollback_to"]], run.job.lowest_costs)
         if world.scenario.data != "own" and world.rng.random() < 0.3:
             run.options["skip_data"] = True
         scheduler.note(f"  to step {run.options['rollback_to']}{', skipping data' * ('skip_data' in run.options)}")
@@ -386,7 +386,7 @@ def branch(world: World, run: Run) -> None:
     """Train a few steps from a checkpoint of the run, while the run continues."""
     if len(world.runs) > 1 or not (steps := run.checkpoint_steps()):
         return
-    step, parent_tape = world.rng.choice(steps), list(read_events(run.directory.tape))
+    step, parent_tape = world.rng.choice(list(steps)), list(read_events(run.directory.tape))
     try:
         hf_diloco("branch", run.path, ROOT / "branch" / "syncer", at=step)
     except DiLoCoError as error:

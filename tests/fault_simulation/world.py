@@ -27,7 +27,7 @@ from hf_diloco.errors import SyncerUnreachableError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.shards import STOPPED_WAITING
 from hf_diloco.storage.events import Event, Extended
-from hf_diloco.storage.rollback import all_checkpoints
+from hf_diloco.storage.rollback import all_checkpoints, stored_scale
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import Status, as_status, write_status
 from hf_diloco.storage.tape import read_events
@@ -145,8 +145,12 @@ class Run:
     def status(self) -> Status:
         return self.directory.load_status() if self.path.exists() else Status()
 
-    def checkpoint_steps(self) -> list[int]:
-        return sorted(all_checkpoints(self.directory)) if self.path.exists() else []
+    def checkpoint_steps(self) -> dict[int, int]:
+        """Return the steps that commands accept, each with the global step of its checkpoint."""
+        if not self.path.exists():
+            return {}
+        scale = stored_scale(self.directory)
+        return {scale.step(outer_step): outer_step for outer_step in sorted(all_checkpoints(self.directory))}
 
     def service_name(self, learner_id: int) -> str | None:
         """Return the name of the processes that have had an id, or None if the id is inherited from another run."""

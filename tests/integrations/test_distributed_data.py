@@ -121,7 +121,7 @@ def test_rolled_back_run_waits_for_a_reader_of_each_dataset(run, monkeypatch):
     site.add_callback(Stop())
     first.train(site)
 
-    second = run(go_back_to=latest_run(first.directory).facts.outer_step, link_timeout_seconds=1)
+    second = run(go_back_to=latest_run(first.directory).step, link_timeout_seconds=1)
     replacement = learner(second, 2, table(24))
 
     def train_once_awaited():

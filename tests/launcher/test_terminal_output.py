@@ -101,7 +101,7 @@ def test_healthy_day_prints_at_most_500_lines_of_120_columns(output_of, eval_eve
     unknown = "Evaluation loss of the saved model: unknown, because no learner measured a finite one"
     unknown += " (2.0000 at step 86,400)"
     assert lines[-7 if eval_every else -6 :] == [
-        "The run has finished after 1 day, 0:01:00: global step 86,400 of 86,400",
+        "The run has finished after 1 day, 0:01:00: step 86,400 of 86,400",
         "Trained on 691,200,000,000 tokens in 86,400,000 examples; last training loss 2.0000",
         *([unknown] if eval_every else []),
         "Merged work of learners 0, 1, 2, 3, 4, 5, 6, 7: 6%, 6%, 6%, 6%, 6%, 6%, 6%, 6%; of 8 more: 50%",

@@ -73,7 +73,7 @@ def check_selection(job: Job, savers: list[Attempt]) -> Iterator[str]:
     if kept is None:
         yield "best model: the syncer has no copy"
         return
-    stored = marks_in(run_at_step(job.directory, kept.checkpoint_step, kept.digest).tensors())
+    stored = marks_in(run_at_step(job.directory, kept.named_step, kept.digest).tensors())
     if read_marks(job.directory.model) != stored:
         yield "best model: RUN_DIR/model holds another one"
     if kept.is_exact and _loss(stored, best_after) != lowest:

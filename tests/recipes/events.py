@@ -7,7 +7,7 @@ import dataclasses
 from fault_simulation.scheduler import scheduler
 from fault_simulation.services import hf_diloco
 
-from hf_diloco.storage.rollback import all_checkpoints
+from hf_diloco.storage.rollback import all_checkpoints, stored_scale
 from recipes.job import Job
 
 
@@ -57,7 +57,7 @@ def branch(job: Job) -> None:
     if _wait_for_event(job) and _stop_run(job):
         copy = job.path.with_name("branch")
         job.branch_step = max(all_checkpoints(job.directory))
-        hf_diloco("branch", job.path, copy, at=job.branch_step)
+        hf_diloco("branch", job.path, copy, at=stored_scale(job.directory).step(job.branch_step))
         job.path = copy
         job.outputs = job.outputs.with_name("branch-outputs")
         job.start()

@@ -67,7 +67,7 @@ def job_option(name: str, *flags: str, **changes: Any) -> Any:
 
 def rollback_option(*aliases: str, note: str) -> Any:
     """Return the `--rollback-to` option. ``note`` is the part of its help that is specific to one command."""
-    text = f"Roll back to the checkpoint of this global step and discard later progress. {note}"
+    text = f"Roll back to the checkpoint of this step and discard later progress. {note}"
     return typer.Option("--rollback-to", *aliases, metavar="STEP", min=0, help=text)
 
 

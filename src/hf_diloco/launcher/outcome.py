@@ -73,8 +73,7 @@ def progress_lines(result: RunResult, status: Status, seconds: float) -> list[st
     elapsed = str(datetime.timedelta(seconds=round(status.run_seconds or seconds)))
     if stopped := datetime.timedelta(seconds=round(status.stopped_seconds)):
         elapsed += f" (plus {stopped} while it was stopped)"
-    position = steps(status) if status.recipe_total_steps else f"global {steps(status)}"
-    lines = [f"The run {ending} after {elapsed}: {position}", *left_out_lines(status)]
+    lines = [f"The run {ending} after {elapsed}: {steps(status)}", *left_out_lines(status)]
     if not status.merges:
         return lines
     trained = f"Trained on {count(status.tokens.merged)} tokens"

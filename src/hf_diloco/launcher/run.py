@@ -66,7 +66,7 @@ class Run:
             `expected_learners` and `num_shards` default to `num_learners`.
         resume: Whether to resume the run in `run_dir` with its stored settings. A finished run continues if it
             ended early, or if the number of steps or epochs has been increased.
-        rollback_to: With `resume`, continue from the checkpoint of this global step and discard later progress.
+        rollback_to: With `resume`, continue from the checkpoint of this step and discard later progress.
         skip_data: With `rollback_to`, never train on the data of the undone steps again.
         weights: With `rollback_to`, the digest of the checkpoint, if that step has several.
         backend: A `RayBackend` to train on a Ray cluster. By default, all processes run on this machine.

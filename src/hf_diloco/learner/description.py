@@ -28,6 +28,7 @@ class JoiningScript:
 
     total_steps: int | None  # None accepts the length of the run.
     steps_from_epochs: bool = False  # The steps were computed from epochs, so the first learner's value is used.
+    follows_length: bool = False  # The script trains until the run ends, even if that is after `total_steps`.
     step: StepSpec = field(default_factory=StepSpec)
     optimizer: Any = None
     scheduler: Any = None

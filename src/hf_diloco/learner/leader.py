@@ -103,6 +103,7 @@ class Leader(Rank):
             traits=traits_of(parameters, self._files),
             total_steps=script.total_steps,
             steps_from_epochs=script.steps_from_epochs,
+            follows_length=script.follows_length,
             num_shards=script.num_shards,
             library_version=hf_diloco.__version__,
             global_step=0,

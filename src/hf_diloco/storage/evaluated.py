@@ -82,12 +82,12 @@ def prefer_evaluated(directory: RunDirectory, path: Path) -> Path:
     return evaluated if evaluated in found and found[evaluated] != found.get(path) else path
 
 
-def ambiguity_warning(directory: RunDirectory, outer_step: int) -> str | None:
+def ambiguity_warning(directory: RunDirectory, outer_step: int, step: int) -> str | None:
     """Return a warning if several evaluated models have a step, for a command that has taken the first of them."""
     digests = [one.weights.digest for one in stored_weights(directory.evaluated) if one.outer_step == outer_step]
     if len(set(digests)) < 2:
         return None
     return (
-        f"Step {outer_step:,} has several evaluated models: {', '.join(digests)}. The run continues from the first. "
+        f"Step {step:,} has several evaluated models: {', '.join(digests)}. The run continues from the first. "
         "To choose another, pass its digest as --weights."
     )

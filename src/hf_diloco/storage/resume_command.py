@@ -84,9 +84,9 @@ class RunCommands:
                 added += ["--total-steps", str(total_steps)]
         return masked_command(["hf-diloco", self._name, *added, *options])
 
-    def roll_back(self, outer_step: int, *, is_repeated: bool = False) -> str:
+    def roll_back(self, step: int, *, is_repeated: bool = False) -> str:
         """Return the command that continues from a checkpoint, even if the last rollback went to the same one."""
-        command = masked_command(["hf-diloco", self._name, "--rollback-to", str(outer_step), *self._options])
+        command = masked_command(["hf-diloco", self._name, "--rollback-to", str(step), *self._options])
         reset = shlex.join(["hf-diloco", "reset", "last-rollback", str(self.run_dir)])
         return f"{reset} && {command}" if is_repeated else command
 

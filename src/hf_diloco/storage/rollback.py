@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import shlex
 import shutil
@@ -11,6 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.storage.checkpoint import (
     checkpoint_paths,
     checkpoints_by_step,
@@ -29,7 +31,7 @@ NUM_HOURLY = 2  # so that the older one has the full age when the newer one has 
 class Rollback(NamedTuple):
     """A rollback. The last one is stored, so that a restart with the same command does not repeat it."""
 
-    outer_step: int = 0
+    step: int = 0  # as the user has given it
     skips_data: bool = False
     number: int = 0  # increases with every rollback; 0 if there was none
 
@@ -99,6 +101,20 @@ def fallback_step(directory: RunDirectory, max_step: float = math.inf) -> int | 
     """Return the step of the newest checkpoint that contains all fragments, ignoring the initial checkpoint."""
     paths = {step: path for step, path in all_checkpoints(directory).items() if step <= max_step}
     return next((step for step in sorted(paths, reverse=True) if step and has_all_fragments(paths[step])), None)
+
+
+def named_fallback(directory: RunDirectory, max_step: float = math.inf) -> int | None:
+    """Return :func:`fallback_step` as the step that commands take."""
+    outer_step = fallback_step(directory, max_step)
+    return None if outer_step is None else stored_scale(directory).step(outer_step)
+
+
+def stored_scale(directory: RunDirectory) -> StepScale:
+    """Return the scale of the latest readable checkpoint, which names that one and all earlier ones."""
+    for _, path in sorted(checkpoints_by_step(directory.checkpoints).items(), reverse=True):
+        with contextlib.suppress(DiLoCoError, KeyError, msgspec.ValidationError):
+            return msgspec.convert(read_meta(path)["facts"].get("scale", ()), StepScale)
+    return StepScale()
 
 
 def all_checkpoints(directory: RunDirectory) -> dict[int, Path]:

@@ -25,7 +25,9 @@ from hf_diloco.storage.stored_hello import StoredHello
 _MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
 # A few fragments may be smaller. A slow link then returns each sooner, and uploads one while it downloads another.
 _MAX_SMALL_FRAGMENTS, _MIN_SMALL_FRAGMENT_PARAMETERS = 4, 1 << 17
-_OPTIONAL = ("training_key", "estimated_steps", "num_reopenings", "num_make_up_steps", "has_new_tokenizer")
+_OPTIONAL = (
+    "training_key", "estimated_steps", "num_reopenings", "num_make_up_steps", "has_new_tokenizer", "earlier_lengths",
+)  # fmt: skip
 
 
 @dataclass
@@ -46,6 +48,7 @@ class RunSpec:
     # Extensions have added these steps to replace lost work, so they do not add to the planned tokens.
     num_make_up_steps: int = 0
     has_new_tokenizer: bool = False  # A later stage has changed it, so the first learner's files are outdated.
+    earlier_lengths: list[int] = dataclasses.field(default_factory=list)  # in steps, which scripts may still state
 
     @classmethod
     def from_first(cls, config: SyncerConfig, learner_id: int, hello: Hello) -> RunSpec:
@@ -129,6 +132,7 @@ class RunSpec:
             from_epochs = self.hello.steps_from_epochs and (unit is Unit.STEPS or not is_explicit)
             resized.hello = dataclasses.replace(self.hello, total_steps=int(amount), steps_from_epochs=from_epochs)
             resized.config = dataclasses.replace(self.config, total_steps=int(amount))
+            resized.earlier_lengths = sorted({*self.earlier_lengths, int(previous)})
         elif unit is Unit.TOKENS:
             resized.config = dataclasses.replace(self.config, total_tokens=int(amount))
         else:

@@ -27,6 +27,7 @@ from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import NO_RATE_LIMIT
 from hf_diloco.protocol.shard_messages import FragmentInfo
 from hf_diloco.protocol.shards import owner_of
+from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.protocol.syncer.faults.loss_spikes import RecentLosses
 from hf_diloco.storage import events
 from hf_diloco.storage.auxiliary_journal import read_auxiliary
@@ -63,7 +64,7 @@ from hf_diloco.storage.global_model.state import GlobalState, SavedFragment
 from hf_diloco.storage.journal import journal_entry, replay_journal
 from hf_diloco.storage.migrations.runs import with_digests, with_last_rollback
 from hf_diloco.storage.migrations.scores import with_stand_ins
-from hf_diloco.storage.rollback import all_checkpoints, fallback_step
+from hf_diloco.storage.rollback import all_checkpoints, named_fallback, stored_scale
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.run_totals import DampingTotals, FormatCounts, Workload
@@ -114,6 +115,7 @@ class Facts:
     written_for: tuple[WeightsId, ...] = ()  # The checkpoint was written for the evaluations of these weights.
     rate_factor: float = 1.0  # of the latest merge; see protocol/syncer/damping/damper.py
     damping: DampingTotals = field(default_factory=DampingTotals)
+    scale: StepScale = field(default_factory=StepScale)
 
 
 def save_run(
@@ -193,6 +195,11 @@ class SavedRun:
         return cls(checkpoint, RunSpec.from_dict(checkpoint.meta["terms"]), facts)
 
     @property
+    def step(self) -> int:
+        """The recipe's step at this checkpoint."""
+        return self.facts.scale.step(self.facts.outer_step)
+
+    @property
     def versions(self) -> list[Version]:
         """The version of each fragment in this checkpoint."""
         return [Version(*described["version"]) for described in self.checkpoint.meta["fragments"]]
@@ -221,7 +228,7 @@ class SavedRun:
         own = self.checkpoint.path
         path = own.parent.parent / "shards" / str(shard_index) / own.parent.name / own.name
         if not path.exists():
-            step = fallback_step(RunDirectory(own.parent.parent, create=False))
+            step = named_fallback(RunDirectory(own.parent.parent, create=False))
             fallback = (
                 ""
                 if step is None
@@ -335,7 +342,9 @@ class SavedRun:
         known = history or self.facts
         scores, stored = known.scores, stored_in(RunDirectory(self.checkpoint.path.parents[1], create=False))
         scores = with_stand_ins(scores, known.ancestry, stored, self.run_spec.config.sync_every)
-        return Catalog(scores, known.ancestry, stored)
+        catalog = Catalog(scores, known.ancestry, stored)
+        catalog.scale = self.facts.scale
+        return catalog
 
     def counts_lost_merges(self, tape: Path) -> bool:
         """Return whether the statistics in this checkpoint include merges that were lost in a later recovery.
@@ -376,26 +385,27 @@ def keep_for_rollback(directory: RunDirectory, outer_step: int, config: SyncerCo
         prune_checkpoints(directory.joint, config.keep_checkpoints)
 
 
-def run_at_step(directory: RunDirectory, outer_step: int, digest: str | None = None) -> SavedRun:
-    """Load the checkpoint at ``outer_step``. If there are several, the ``digest`` of its weights selects one.
+def run_at_step(directory: RunDirectory, step: int, digest: str | None = None) -> SavedRun:
+    """Load the latest checkpoint at a step of the recipe, or the one whose weights have ``digest``.
 
     Raises:
         ConfigError: There is no such checkpoint.
         DiLoCoError: It is damaged.
     """
+    scale = stored_scale(directory)
     if digest is not None:
         for one in stored_in(directory):
-            if (one.outer_step, one.weights.digest) == (outer_step, digest):
+            if (scale.step(one.outer_step), one.weights.digest) == (step, digest):
                 return SavedRun.from_checkpoint(load_checkpoint(one.path))
         raise ConfigError(
-            f"{directory.path} has no checkpoint for step {outer_step} with the weights {digest}. "
+            f"{directory.path} has no checkpoint for step {step} with the weights {digest}. "
             "`hf-diloco status` names the best models that the run has now."
         )
-    paths = all_checkpoints(directory)
-    if outer_step not in paths:
+    paths = {scale.step(outer_step): path for outer_step, path in sorted(all_checkpoints(directory).items())}
+    if step not in paths:
         available = f"Available steps: {', '.join(map(str, sorted(paths)))}" if paths else "It is empty"
-        raise ConfigError(f"{directory.checkpoints} has no checkpoint for step {outer_step}. {available}.")
-    return SavedRun.from_checkpoint(load_checkpoint(prefer_evaluated(directory, paths[outer_step])))
+        raise ConfigError(f"{directory.checkpoints} has no checkpoint for step {step}. {available}.")
+    return SavedRun.from_checkpoint(load_checkpoint(prefer_evaluated(directory, paths[step])))
 
 
 def archive_newer_checkpoints(

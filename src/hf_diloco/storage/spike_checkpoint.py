@@ -18,7 +18,7 @@ from hf_diloco.protocol.syncer.faults.loss_spikes import Spike
 from hf_diloco.storage.checkpoint import checkpoints_by_step, delete_checkpoint
 from hf_diloco.storage.files import error_number, link_tree, write_whole
 from hf_diloco.storage.migrations.directory import migrate_spikes
-from hf_diloco.storage.rollback import all_checkpoints
+from hf_diloco.storage.rollback import all_checkpoints, stored_scale
 from hf_diloco.storage.run_directory import RunDirectory
 
 logger = logging.getLogger(__name__)
@@ -81,6 +81,7 @@ def give_way_on_full_disk(directory: RunDirectory, error: Exception | None = Non
     # The older checkpoint undoes both spikes, so it goes last.
     for step, path in sorted(checkpoints_by_step(directory.before_spike).items(), reverse=True):
         if _takes_needed_space(path, is_over_quota=is_over_quota) and delete_checkpoint(path):
+            step = stored_scale(directory).step(step)
             return (
                 f"The disk of {directory.path} is almost full, so the checkpoint of step {step:,}, from before the "
                 "loss spiked, was deleted. Free disk space."

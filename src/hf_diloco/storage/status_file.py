@@ -20,6 +20,7 @@ from hf_diloco.data.overlap.estimate import Overlap
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.limits import read_json
 from hf_diloco.processes.silence import with_silence
+from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.storage.catalog.scores import CurrentStage, ScriptScore
 from hf_diloco.storage.files import flush
 from hf_diloco.systems import is_linux
@@ -52,7 +53,13 @@ class KeptModel(Struct, kw_only=True):
     is_exact: bool  # It has the parameters that were evaluated.
     steps_ahead: float  # This is the mean over the fragments. It is negative if the checkpoint is older.
     has_other_buffers: bool = False  # The learner evaluated with its own buffers, such as batch norm statistics.
+    step: int | None = None  # Commands name it by this step of the recipe, if that differs from the global one.
     digest: str | None = None  # This identifies its weights if the step alone leads to another checkpoint.
+
+    @property
+    def named_step(self) -> int:
+        """The step by which commands name the checkpoint."""
+        return self.checkpoint_step if self.step is None else self.step
 
 
 class BetterModel(Struct, kw_only=True):
@@ -186,6 +193,7 @@ class Status(Struct, kw_only=True):
     recipe_steps: Annotated[int | None, _help("Length of the run, if it is set in steps of a recipe.")] = None
     recipe_step: Annotated[int | None, _help("Step of the recipe that the run has reached.")] = None
     recipe_total_steps: Annotated[int | None, _help("Steps that the recipe takes, also in a run by epochs.")] = None
+    step_scale: StepScale = field(default_factory=StepScale)
     recipe_batch_size: Annotated[int | None, _help("Examples in one step of the recipe.")] = None
     total_epochs: Annotated[float | None, _help("Length of the run, if it is set in epochs.")] = None
     progress: Annotated[float | None, _help("Share of the run's steps, epochs or tokens that is done.")] = None
@@ -269,6 +277,11 @@ class Status(Struct, kw_only=True):
     merges_damped: Annotated[int, _help("Merges of updates that were trained at a damped learning rate.")] = 0
     damping_obstacles: dict[str, int] = field(default_factory=dict)  # merges, by the value of a `DampingObstacle`
     damping: str | None = None  # how much was damped, or why not and the remedy, if the run has ever needed it
+
+    @property
+    def step(self) -> int:
+        """The step that people read. The other steps in the status are global ones, which ``step_scale`` converts."""
+        return self.step_scale.step(self.outer_step) if self.recipe_step is None else self.recipe_step
 
     @property
     def is_local(self) -> bool:

@@ -153,7 +153,7 @@ class RunCoordinator:
         if saved is not None:
             recovered = self._resume(saved, resumption, run_directory)
             saver.due_at = time.monotonic()
-        self.health.spikes.begin(self.ancestry, incarnation, saved.facts if saved else None)
+        self.health.spikes.begin(self.ancestry, incarnation, saved.facts if saved else None, lambda: self.catalog.scale)
         tape.on_full_disk = self.health.spikes.make_room
         self.rounds = Rounds(
             run_spec.config,
@@ -169,7 +169,8 @@ class RunCoordinator:
         self.view = RoundsView(self.rounds)
         self._had_stopped_early = saved is not None and resumption.history.final and saved.facts.has_stopped_early
         self.score_reports = ScoreReports(self.catalog, self.view, tape, links, run_directory.path)
-        self.evaluations = EvaluationSchedule(self.view, links, tape, self.ledger, self.score_reports, self.outer_step)
+        first_step = self.catalog.scale.step(self.outer_step)
+        self.evaluations = EvaluationSchedule(self.view, links, tape, self.ledger, self.score_reports, first_step)
         self.amendments = Amendments(self.initial_model.auxiliary, self.view.members, self.ledger, links)
         self.shared_progress = SharedProgress(
             run_spec, self.rounds, self.ledger, self.data, links, tape, saved.facts.missed_stop if saved else ()
@@ -201,6 +202,12 @@ class RunCoordinator:
     def outer_step(self) -> int:
         """The current global step, capped at the run's last step."""
         return min(self.view.outer_step, self.run_spec.last_step)
+
+    @property
+    def step(self) -> int:
+        """The step that people read: that of the recipe if its steps are known, and otherwise the global one."""
+        num_steps = self.shared_progress.measure.num_recipe_steps
+        return round(self.view.share_done * num_steps) if num_steps else self.outer_step
 
     @property
     def has_stopped_early(self) -> bool:
@@ -272,7 +279,7 @@ class RunCoordinator:
         if self.view.phase is RunPhase.FINISHED:  # it only fetches the final parameters
             self.ledger.end()
         lost = f" Its previous process lost at least {tokens_lost:,} unmerged tokens." if tokens_lost else ""
-        logger.info("[syncer · step %d] Learner %d connected from %s.%s", self.outer_step, learner_id, hello.host, lost)
+        logger.info("[syncer · step %d] Learner %d connected from %s.%s", self.step, learner_id, hello.host, lost)
         self._tape.record(
             events.Join(
                 learner_id=learner_id,
@@ -291,7 +298,7 @@ class RunCoordinator:
         self._preemptions.pop(learner_id, None)
         self.evaluations.forget(learner_id)
         if self.view.phase is RunPhase.TRAINING and self.run_spec.extend(learner_id, hello):
-            logger.info("[syncer · step %d] Extended the run to %d steps.", self.outer_step, hello.total_steps)
+            logger.info("[syncer · step %d] Extended the run to %d steps.", self.step, hello.total_steps)
             to_welcome += [one.learner_id for one in self.view.members.connected() if one.learner_id != learner_id]
         self._updates.detector.join(learner_id, hello.precision)
         self._auxiliary.join(learner_id, hello)
@@ -335,7 +342,7 @@ class RunCoordinator:
         if goodbye.for_good:
             self._updates.detector.forget(learner_id)
         how = "left" if goodbye.for_good else "disconnected"
-        logger.info("[syncer · step %d] Learner %d %s: %s", self.outer_step, learner_id, how, goodbye.reason)
+        logger.info("[syncer · step %d] Learner %d %s: %s", self.step, learner_id, how, goodbye.reason)
         self._tape.record(
             events.Leave(
                 learner_id=learner_id,
@@ -407,7 +414,7 @@ class RunCoordinator:
             case ms.EvaluationBegins() | ms.ScriptEvaluated() | ms.ScriptWarning():
                 pass  # observed above
             case ms.Evaluated():
-                self.evaluations.end(learner_id, message, self.outer_step)
+                self.evaluations.end(learner_id, message, self.step)
             case ms.Update():
                 if message.fragment_index not in self.state.remote:  # else it was routed before the run was resharded
                     self._on_update(self._updates.owner.receive(learner_id, message, payload))
@@ -423,7 +430,7 @@ class RunCoordinator:
             case ms.NeedAuxiliary() | ms.AuxiliaryChanged() | ms.AuxiliaryUpdate():
                 self._auxiliary.take(learner_id, message, payload, self.data.dataset_of(learner_id))
             case ms.Leaving(reason=reason):
-                logger.info("[syncer · step %d] Learner %d is leaving: %s", self.outer_step, learner_id, reason)
+                logger.info("[syncer · step %d] Learner %d is leaving: %s", self.step, learner_id, reason)
                 if message.preempted:
                     self._preemptions[learner_id] = reason
                 self._handle(learner_id, message)
@@ -441,7 +448,9 @@ class RunCoordinator:
         self._count_work(learner_id)
         self._handle(learner_id, message)
         self._perform(self.shared_progress.review(learner_id, message))
-        self.evaluations.request_if_due(self.outer_step)
+        step = self.step
+        self.catalog.scale = self.catalog.scale.following(self.outer_step, step, self.shared_progress.recipe.growth)
+        self.evaluations.request_if_due(step)
 
     def _on_initial_model(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
         if not self.initial_model.complete and learner_id != self._supplier_id:
@@ -667,12 +676,17 @@ class RunCoordinator:
         if self._may_checkpoint():
             self.checkpointer.begin_if_due(now)
 
+    @property
+    def _merged_step(self) -> int:
+        """The global step of a checkpoint that is written now."""
+        return min(max(version.outer_step for version in self.state.versions), self.run_spec.last_step)
+
     def _facts(self) -> Facts:
         newest = max(version.outer_step for version in self.state.versions)  # the global step may be ahead
         gone = {who for who, member in self.view.members.items() if member.connection is Connection.LEFT}
         return Facts(
             incarnation=self.view.incarnation,
-            outer_step=min(newest, self.run_spec.last_step),
+            outer_step=self._merged_step,
             started=self.view.started,
             known_learners=sorted(self.view.members.keys() - gone),
             accounts=[account.save() for account in self.ledger.accounts.values()],
@@ -704,6 +718,7 @@ class RunCoordinator:
             loss_datasets=self.health.spikes.detector.datasets,
             formats=copy.deepcopy(self.ledger.formats),
             damping=copy.deepcopy(self.ledger.damping),
+            scale=self.catalog.scale,
         )
 
     def save(self) -> None:
@@ -732,6 +747,8 @@ class RunCoordinator:
             has_chosen_to_stop = self.has_stopped_early and any(one.score.metric for one in self.catalog.offers)
             if not has_chosen_to_stop:
                 self.data.warn_if_unread()
+        if self.shared_progress.measure.num_recipe_steps:
+            self.catalog.scale = self.catalog.scale.ending(self._merged_step, self.step)
         self.overlap.measure()
         self._auxiliary.finish()
         self.score_reports.poll()

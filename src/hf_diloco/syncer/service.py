@@ -260,10 +260,10 @@ class Syncer:
         if (kept := selected_checkpoint(status)) is None:
             return
         self._serve(lambda: not self.mirror.is_uploading)  # An upload reads the files that are replaced here.
-        saved = run_at_step(self._directory, kept.checkpoint_step, kept.digest)
+        saved = run_at_step(self._directory, kept.named_step, kept.digest)
         write = partial(export_checkpoint, saved, self._directory.model)
         self._run.writes.retry(Write.EXPORT, write, self._wait_for_disk)
-        add_selection(self._directory.model, status, kept.checkpoint_step, kept.digest)
+        add_selection(self._directory.model, status, kept.named_step, kept.digest)
         self.mirror.request_model_upload()
 
     def _save_amendments(self) -> None:

@@ -102,7 +102,7 @@ class Promises:
 
 def _check_weights(best: Best, directory: RunDirectory, evaluated: list[Evaluated]) -> None:
     try:
-        tensors = run_at_step(directory, best.kept.checkpoint_step, best.kept.digest).tensors()
+        tensors = run_at_step(directory, best.kept.named_step, best.kept.digest).tensors()
     except DiLoCoError as error:
         scheduler.fail(f"best model: the checkpoint of {best} is gone: {error}")
         return

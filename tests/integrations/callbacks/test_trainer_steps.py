@@ -66,7 +66,7 @@ def test_length_and_fractional_intervals_of_a_late_learner_refer_to_the_whole_ru
     joined = SimpleNamespace(schedule=schedule)
     member = SimpleNamespace(learner=joined, feed=None, position=position, num_missed_steps=run_step)
     _set_length(trainer, member, num_steps_to_skip(member, 0, has_epoch_limit=False))
-    assert (trainer.state.max_steps, trainer.state.eval_steps) == (50, 5)
+    assert (trainer.state.max_steps, trainer.state.eval_steps) == (50, 10)
 
 
 @pytest.mark.parametrize(("before", "after", "share"), [(2, 8, 1), (1, 4, 1), (4, 2, 1), (2, 8, 0.5)])

@@ -37,33 +37,33 @@ def test_status_shows_the_steps_of_the_recipe(run, length):
     run = run(recipe_learners=2)
     run.train(trainer := learner(run, 0, table(16), **length))
     assert trainer.state.global_step == 12
-    assert steps(run.directory.load_status()) == "recipe step 6 of 6"
+    assert steps(run.directory.load_status()) == "step 6 of 6"
 
 
 def test_new_run_continues_a_checkpoint_at_the_step_of_its_recipe(run):
     lost = run("lost", recipe_learners=2)
-    lost.train(first := learner(lost, 0, table(200), max_steps=6, save_strategy="steps", save_steps=8))
-    checkpoint = f"{first.args.output_dir}/checkpoint-8"
+    lost.train(first := learner(lost, 0, table(200), max_steps=6, save_strategy="steps", save_steps=4))
+    checkpoint = f"{first.args.output_dir}/checkpoint-4"
 
     new = run("new", recipe_learners=2)
     new.train(second := learner(new, 0, table(200), max_steps=6), resume_from_checkpoint=checkpoint)
-    assert batches(second) == batches(first)[8:]
-    assert second.recorder.first_rate == first.recorder.rates[7]
+    assert batches(second) == batches(first)[4:]
+    assert second.recorder.first_rate == first.recorder.rates[3]
 
     other = run("other", recipe_learners=1)
     with pytest.warns(DiLoCoWarning, match="a checkpoint whose recipe had a batch of 8 examples"):
         other.train(third := learner(other, 0, table(200), max_steps=6), resume_from_checkpoint=checkpoint)
-    assert len(batches(third)) == 2
+    assert len(batches(third)) == 4
 
 
 def test_branch_names_the_step_of_the_recipe_and_continues_from_it_with_a_stated_batch(run, tmp_path, capsys):
     main = run("main", recipe_learners=2)
     main.train(learner(main, 0, table(200), max_steps=4))
     (tmp_path / "branch").mkdir()
-    branch(main.directory.path, tmp_path / "branch" / "run", at=latest_run(main.directory).facts.outer_step)
-    assert "is recipe step 4 of 4." in capsys.readouterr().out
+    branch(main.directory.path, tmp_path / "branch" / "run", at=4)
+    assert "from step 4 of" in capsys.readouterr().out
 
-    with pytest.raises(ConfigError, match="has reached step 4 of its recipe"):
+    with pytest.raises(ConfigError, match="has reached step 4"):
         run("branch", recipe_learners=2, total_steps=3).syncer.run()
     second = run("branch", recipe_learners=2, total_steps=7, recipe_batch_size=16)
     second.train(trainer := learner(second, 0, table(200), max_steps=7, per_device_train_batch_size=8))

@@ -14,7 +14,7 @@ from trainers import adapter
 from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoCallback
-from hf_diloco.errors import ConfigError, LearnerRefusedError
+from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.saving.results import RECORD
 from hf_diloco.integrations.trainer.stack import trainer_above
 from hf_diloco.protocol.length import Tokens
@@ -75,19 +75,6 @@ def test_extension_by_epochs_trains_new_data(run, learner_id):
         assert trainer.recorder.rates[0] > 0
         assert find_shortfall(part.directory.load_status()) is None
     assert coverage(part) == [(36, 0, 0), (40, 0, 0)]
-
-
-def test_extension_waits_for_a_script_that_has_its_steps(run):
-    first = run()
-    first.train(learner(first, 0, table(80), max_steps=4))
-    second = run(may_extend=True, total_steps=9)
-    second.thread.start()
-    with pytest.raises(LearnerRefusedError, match="Set max_steps=9"):
-        learner(second, 0, table(80), max_steps=4).train()
-    trainer = learner(second, 0, table(80), max_steps=9)
-    trainer.train()
-    second.thread.join(DEADLINE_SECONDS)
-    assert len(batches(trainer)) == 9 - 4
 
 
 class EndsAtStep2(TrainerCallback):

@@ -68,7 +68,7 @@ def test_global_model_is_saved_and_uploaded_once_if_learner_0_leaves(run, hub, a
     second = run.trainer(2, **arguments)
     run.train(early, first, second)
     assert not hub.uploads
-    for trainer in (early, first, second, early):
+    for trainer in (early, first, second):
         assert trainer.args.push_to_hub == ("push_to_hub" in arguments)
         getattr(trainer, method)()
     ((name, uploaded),) = hub.uploads

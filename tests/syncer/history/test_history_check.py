@@ -53,7 +53,7 @@ def test_run_key_depends_on_the_length_but_not_on_its_type():
     [
         ("c/0/9", (100, 5), "another run"),
         ("a/0/9", (1, 5), "another run"),
-        ("b/4/9", (5, 55), "rolled back to step 50"),
+        ("b/4/9", (5, 55), "rolled back while"),
         ("b/6/9", (100, 71), "only at step 70"),
     ],
 )

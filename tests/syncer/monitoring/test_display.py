@@ -86,7 +86,7 @@ def test_start_gate_accounts_for_the_learners_below_it(num_needed, gate):
 def test_run_with_a_recipe_shows_one_step_count():
     status = {**STATUS, "recipe_step": 12, "recipe_total_steps": 24}
     for text in ("\n".join(plain_lines(status)), rendered(status, 100)):
-        assert "recipe step 12 of 24" in text
+        assert "step 12 of 24" in text
         assert text.count("step") == 1
 
 

@@ -17,9 +17,7 @@ from hf_diloco.storage.run_directory import RunDirectory
 def branch(
     run_dir: Annotated[Path, typer.Argument(metavar="RUN", help="Run directory to branch from. It may be in use.")],
     new_run_dir: Annotated[Path, typer.Argument(metavar="NEW_RUN", help="Run directory to create.")],
-    at: Annotated[
-        int, typer.Option(metavar="STEP", min=0, help="Global step of a checkpoint. An unknown step lists them.")
-    ],
+    at: Annotated[int, typer.Option(metavar="STEP", min=0, help="Step of a checkpoint. An unknown step lists them.")],
     weights: Weights = None,
 ) -> None:
     """Create a new run from a checkpoint of another, for a cooldown or a second stage.
@@ -34,11 +32,10 @@ def branch(
 
     from hf_diloco.storage.evaluated import ambiguity_warning  # these load torch, which takes seconds
     from hf_diloco.syncer.history.branching import create_branch
-    from hf_diloco.syncer.history.recipe_position import stored_recipe_step
     from hf_diloco.syncer.status.accounting import Account
 
     saved = create_branch(parent, new_run_dir, at, weights)
-    if weights is None and (warning := ambiguity_warning(parent, at)):
+    if weights is None and (warning := ambiguity_warning(parent, saved.facts.outer_step, at)):
         typer.echo(f"Warning: {warning}", err=True)
     where = f"--run-dir {shlex.quote(str(new_run_dir))}"
     unit = saved.run_spec.length.unit.given
@@ -47,12 +44,6 @@ def branch(
     if unit is Unit.TOKENS:
         num_merged = sum(Account(**stored).tokens_merged for stored in saved.facts.accounts)
         typer.echo(f"It has trained {num_merged} tokens. Add those that it should train from here to get TOKENS.")
-    if saved.run_spec.length.unit is Unit.RECIPE_STEPS:
-        step = stored_recipe_step(saved, saved.history_in(RunDirectory(new_run_dir, create=False)))
-        typer.echo(
-            f"That global step is recipe step {step:,} of {saved.run_spec.config.total_steps:,}. STEPS and the "
-            f"script's max_steps count the recipe's steps, so add those that it should train from here to {step:,}."
-        )
     typer.echo(f"To train it on this machine: hf-diloco launch --resume {where} {length} --num-learners N SCRIPT")
     if unit is not Unit.EPOCHS:
         typer.echo(f"To start only its syncer: hf-diloco syncer --listen HOST:PORT {where} {length}")

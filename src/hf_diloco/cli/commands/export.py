@@ -51,13 +51,14 @@ def export(
         )
     if checkpoint is None:
         outer_step, notices = export_newest(directory, found, out)
+        step = found.facts.scale.step(outer_step)
     else:
         notice = export_checkpoint(found, out)
         add_selection(out, directory.load_status(), checkpoint, weights)
-        outer_step, notices = found.facts.outer_step, [notice] if notice else []
+        step, notices = checkpoint, [notice] if notice else []
     for notice in notices:
         typer.echo(f"Warning: {notice}", err=True)
-    typer.echo(f"Exported the model at step {outer_step} to {out}")
+    typer.echo(f"Exported the model at step {step} to {out}")
 
 
 def _check_replaceable(directory: RunDirectory, out: Path, force: bool) -> None:

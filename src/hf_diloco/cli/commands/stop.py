@@ -59,7 +59,7 @@ def stop(
     if status.state == "finished":
         typer.echo(f"The run has finished. The global model is in {directory.model}")
         return
-    typer.echo(f"The run is stopped at step {status.outer_step:,}. To resume it, repeat the commands that started it.")
+    typer.echo(f"The run is stopped at step {status.step:,}. To resume it, repeat the commands that started it.")
     if not _report_learners(before, status):
         raise typer.Exit(1)
 

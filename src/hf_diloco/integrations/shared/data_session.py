@@ -86,7 +86,7 @@ class DataSession:
         reseed_dataset(self._generators, learner.learner_id, learner.global_step)
         if self.source is None:
             return True
-        who = f"[learner {learner.learner_id} · step {learner.global_step}]"
+        who = f"[learner {learner.learner_id} · step {learner.position.run_step}]"
         if learner.data_plan is None:
             logger.info("%s This run was started without data distribution. Each learner reads its own dataset.", who)
             return True

@@ -419,7 +419,7 @@ class Membership:
         self.preemption.end()
 
     def __str__(self) -> str:
-        return f"[learner {self._plugin.learner_id} · step {self.learner.global_step}]"
+        return f"[learner {self._plugin.learner_id} · step {self.position.run_step}]"
 
 
 # The latest membership of each learner in this process.

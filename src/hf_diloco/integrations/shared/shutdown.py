@@ -192,7 +192,7 @@ class Shutdown:
             logger.error("%s could not send its unmerged steps: %s", self, error)
 
     def __str__(self) -> str:
-        return f"[learner {self._plugin.learner_id} · step {self._learner.global_step}]"
+        return f"[learner {self._plugin.learner_id} · step {self._learner.position.run_step}]"
 
 
 def _poll(preemption: Preemption, heartbeat: Heartbeat) -> bool:

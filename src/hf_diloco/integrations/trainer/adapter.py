@@ -120,7 +120,7 @@ class TrainerAdapter:
         member = Membership(
             objects["model"],
             self._plugin,
-            describe_script(trainer, objects),
+            describe_script(trainer, objects, follows_length=bool(self._num_epochs)),
             link=make_link() if make_link else None,
             is_training=lambda frame: serves(callback(), frame),  # the signal handler outlives a train() that raises
             source=partial(trainer_source, trainer, dataloader) if self._distributes else None,
@@ -241,6 +241,8 @@ class TrainerAdapter:
                 loss=session.loss.step(), is_last=is_own_last, was_skipped=was_skipped
             )
         self._show_progress(is_last=is_own_last or not (session.has_work or member.stop_requested))
+        if not is_own_last:
+            vars(control).update(session.intervals.corrections(self.trainer, session.num_to_skip))
 
         if is_own_last:
             self._decision = Decision.FINISH
@@ -534,7 +536,7 @@ def _set_length(trainer: Any, member: Membership, num_to_skip: int) -> None:
     state.max_steps = steps_in_whole_run(member)
     if member.position.has_script_length:
         # Intervals that are given as fractions refer to the whole run, also for a learner that joins late.
-        state.compute_steps(trainer.args, state.max_steps)
+        state.compute_steps(trainer.args, member.position.num_run_steps)
     state.max_steps = max_steps(member, state, num_to_skip)
 
 

@@ -28,6 +28,7 @@ from hf_diloco.integrations.trainer.callbacks.missed_steps import MissedSteps
 from hf_diloco.integrations.trainer.callbacks.stale_copies import StaleCopies
 from hf_diloco.integrations.trainer.callbacks.step_warnings import StepWarnings
 from hf_diloco.integrations.trainer.data import TrainerData
+from hf_diloco.integrations.trainer.intervals import Intervals
 from hf_diloco.integrations.trainer.loss import RecentLoss
 from hf_diloco.integrations.trainer.saving.checkpoints import last_position, saved_position
 from hf_diloco.integrations.trainer.saving.directories import is_assigned, use_learner_directory
@@ -88,6 +89,7 @@ class TrainerSession:
         self.num_tokens_seen = state.num_input_tokens_seen  # after the last completed step
         self.num_to_skip = num_steps_to_skip(member, state.global_step, has_epoch_limit=not ends_epochs)
         self.num_skipped = 0
+        self.intervals = Intervals(member.position, state.global_step + self.num_to_skip)
         self.has_work = True  # The run has another step for this learner.
         self.has_loaded_best = False
         self.data = TrainerData(trainer, member, hooks, ends_epochs=ends_epochs) if feed else None
@@ -121,7 +123,7 @@ def prepare_arguments(trainer: Trainer, plugin: DiLoCoPlugin, *, distributes: bo
         trainer.args.save_only_model = True  # Trainer cannot save its optimizer, and preemption needs a checkpoint
 
 
-def describe_script(trainer: Trainer, objects: Mapping[str, Any]) -> JoiningScript:
+def describe_script(trainer: Trainer, objects: Mapping[str, Any], *, follows_length: bool) -> JoiningScript:
     """Describe a Trainer to the run, given the ``objects`` of ``on_train_begin``."""
     args, state, saved = trainer.args, trainer.state, saved_position(trainer.state)
     if getattr(args, "sync_ref_model", False):
@@ -132,6 +134,7 @@ def describe_script(trainer: Trainer, objects: Mapping[str, Any]) -> JoiningScri
     return JoiningScript(
         total_steps=state.max_steps,
         steps_from_epochs=args.max_steps <= 0,
+        follows_length=follows_length,
         resumed_at=saved["global_step"],
         resumed_from=saved.get("run_key", ""),
         recipe_position=take_recipe_position(saved),

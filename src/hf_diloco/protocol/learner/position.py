@@ -70,6 +70,11 @@ class Position:
         return self.unit is Unit.RECIPE_STEPS
 
     @property
+    def shares_steps(self) -> bool:
+        """Whether the run's length is a known number of the recipe's steps, which the learners take together."""
+        return self.has_script_length and self._schedule().recipe_steps > 0
+
+    @property
     def has_step_left(self) -> bool:
         """Whether the global step is below its limit, which only a run by steps reaches."""
         return self._clock.global_step < self._clock.total_steps
@@ -118,8 +123,9 @@ class Position:
     @property
     def run_step(self) -> int:
         """The step of the recipe that all learners have reached together."""
-        recipe_steps = self._schedule().recipe_steps
-        return round(min(self.share_of_steps, 1) * recipe_steps) if recipe_steps else self._clock.global_step
+        if not self.shares_steps:
+            return self._clock.global_step
+        return round(min(self.share_of_steps, 1) * self._schedule().recipe_steps)
 
     @property
     def schedule_step(self) -> int:
@@ -128,7 +134,8 @@ class Position:
         if self.is_by_epochs:
             return self._step_by_data
         if self.unit is Unit.RECIPE_STEPS:
-            return round(schedule.progress * schedule.recipe_steps * schedule.stretch)
+            step = round(schedule.progress * schedule.recipe_steps * schedule.stretch)
+            return self._with_phases(step, total) if schedule.stretch < 1 else step
         if self.unit is Unit.TOKENS and total:
             return min(self._with_phases(round(schedule.progress * total), total), total - 1)
         return round(self._clock.global_step * schedule.stretch)

@@ -30,6 +30,7 @@ class Hello:
     traits: tuple[Trait, ...] = ()  # These describe its libraries, tokenizer, labels and adapter.
     total_steps: int | None  # The script asks for this many steps. With `None`, it accepts the syncer's value.
     steps_from_epochs: bool = False  # `total_steps` is derived from epochs, so it may differ from the run's.
+    follows_length: bool = False  # The script trains until the run ends, even if that is after `total_steps`.
     num_shards: int | None  # The script passed this to `shard_dataset`, if it called that.
     library_version: str  # This is `hf_diloco.__version__`.
     global_step: int  # A new process sends 0.

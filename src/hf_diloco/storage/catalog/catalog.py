@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.messages import WeightsId
+from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.storage.catalog.scores import Scores, ScriptScore
 
 # This many checkpoints are kept for running evaluations. Any further evaluation gets its own when one of those ends.
@@ -65,6 +66,7 @@ class Catalog:
 
     Attributes:
         scores: The state to store. Change it with :meth:`update`.
+        scale: Names the global steps of the scores and checkpoints in offers. The run keeps it up to date.
         stored: The checkpoints that were on disk after the last write.
         wanted: The weights whose checkpoints must not be deleted.
         offers: The best model of each contest that has one, beginning with the contest that has the latest entry.
@@ -73,6 +75,7 @@ class Catalog:
 
     def __init__(self, scores: Scores, ancestry: Ancestry, stored: Iterable[StoredWeights]) -> None:
         self.scores = scores
+        self.scale = StepScale()
         self.wanted: tuple[WeightsId, ...] = ()
         self.offers: list[Offer] = []
         self.lost: list[ScriptScore] = []

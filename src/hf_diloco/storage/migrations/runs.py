@@ -25,4 +25,4 @@ def with_last_rollback(ancestry: Ancestry, directory: RunDirectory) -> Ancestry:
     """Add the rollback that only the directory recorded before format 4, when checkpoints had no run id either."""
     if ancestry.forks or not (last := last_rollback(directory)).number:
         return ancestry
-    return ancestry._replace(forks=(Fork("rollback", ancestry.run_id, last.outer_step, last.number),))
+    return ancestry._replace(forks=(Fork("rollback", ancestry.run_id, last.step, last.number),))

@@ -57,10 +57,10 @@ def run_facts(
     wire_format = "not recorded"
     if formats is not None and formats.uploads:
         wire_format = f"{_shares(formats.uploads)} for updates; {_shares(formats.downloads)} for merged parameters"
-    steps = {"outer steps": f"{outer_step:,} of {last_step:,}" if last_step else f"{outer_step:,}"}
+    steps = {"steps": f"{outer_step:,} of {last_step:,}" if last_step else f"{outer_step:,}"}
     if recipe_position is not None:
         recipe_step, num_recipe_steps = recipe_position
-        steps = {"recipe steps": f"{recipe_step:,} of {num_recipe_steps:,}"}
+        steps = {"steps": f"{recipe_step:,} of {num_recipe_steps:,}"}
     damped = damping.describe(num_merges) if damping is not None else None
     return {
         "learners": f"{sum(item.num_learners for item in accounts)}",
@@ -107,12 +107,12 @@ def add_evaluation(model_dir: Path, catalog: Catalog, saved_loss: float | None =
     _write_evaluation(model_dir, lines)
 
 
-def add_selection(model_dir: Path, status: Status, checkpoint_step: int, digest: str | None) -> None:
+def add_selection(model_dir: Path, status: Status, step: int, digest: str | None) -> None:
     """Replace the evaluation in the card of a checkpoint that was kept as a best model, before its score was known."""
     lines = []
     for score in status.script_results.selected:
         kept = status.kept_models.get(score.stage)
-        if kept is not None and (kept.checkpoint_step, kept.digest) == (checkpoint_step, digest):
+        if kept is not None and (kept.named_step, kept.digest) == (step, digest):
             lines += [
                 f"- best evaluation: {_as_text(describe_score(score))}\n",
                 f"- stored here: {describe_kept(kept)}\n",

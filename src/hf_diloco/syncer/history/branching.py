@@ -22,8 +22,8 @@ from hf_diloco.storage.tape import begin_after
 from hf_diloco.syncer.history.continuation import branched
 
 
-def create_branch(parent: RunDirectory, path: Path, outer_step: int, weights: str | None = None) -> SavedRun:
-    """Create a run in ``path`` from the checkpoint of ``outer_step``, and return that checkpoint with its counts.
+def create_branch(parent: RunDirectory, path: Path, step: int, weights: str | None = None) -> SavedRun:
+    """Create a run in ``path`` from the checkpoint of ``step``, and return that checkpoint with its counts.
 
     The parent may be running. The branch has its settings, weights, outer momentum and position in the data, but a run
     id of its own, and neither its mirror nor its secrets. The directory appears only when it is complete.
@@ -38,7 +38,7 @@ def create_branch(parent: RunDirectory, path: Path, outer_step: int, weights: st
     try:
         if path.exists() and (not path.is_dir() or any(path.iterdir())):
             raise ConfigError(f"{path} already exists. Choose a new directory for the branch.")
-        saved = run_at_step(parent, outer_step, weights)
+        saved = run_at_step(parent, step, weights)
         with building(path) as temporary:
             base = _write_branch(parent, saved, RunDirectory(temporary))
         flush(path.parent)

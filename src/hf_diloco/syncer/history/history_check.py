@@ -27,7 +27,7 @@ def refusal_of_running(hello: Hello, ancestry: Ancestry, newest_step: int) -> Re
         )
     if (rollback := ancestry.last("rollback")) and min(held).incarnation < rollback.incarnation:
         return Refused(
-            reason=f"The run was rolled back to step {rollback.outer_step} while this learner was running. Restart the "
+            reason="The run was rolled back while this learner was running. Restart the "
             "learner to continue from the run's parameters."
         )
     if restore := ancestry.last("restore"):  # the lost host kept merging after its last upload

@@ -91,6 +91,7 @@ def recover(
             tokens_lost=tokens,
             lost_until=lost_until,
             ancestry=history.ancestry,
+            step=saved.facts.scale.step(step),
         ),
         durable=True,  # the new versions must be on the tape before any learner holds them
     )
@@ -102,6 +103,6 @@ def recover(
         tape.warn(
             f"Lost {len(lost)} merges ({tokens:,.0f} tokens) because their journal entries are missing or damaged. "
             "This happens after a power failure, or if the directory was copied during the run. The run resumes from "
-            f"step {step} without them."
+            f"step {saved.facts.scale.step(step)} without them."
         )
     return Recovery(protocol, merges, lost_until)

@@ -91,7 +91,7 @@ class Resumption:
             if skip_data:
                 raise ConfigError("--skip-data requires --rollback-to.")
             return None if pending is None else Rollback(pending, last.skips_data)
-        if pending is None and last.number and last.outer_step == go_back_to and (last.skips_data or not skip_data):
+        if pending is None and last.number and last.step == go_back_to and (last.skips_data or not skip_data):
             run_dir = shlex.quote(str(self._directory.path))
             self.warnings.append(
                 f"The run was already rolled back to step {go_back_to:,}, so it resumes from its last merge. To roll "
@@ -107,8 +107,9 @@ class Resumption:
         if latest and generation and generation > continuation.generation_of(latest.history(directory.tape)):
             latest = base = continuation.restored(directory, latest, generation)
         if self._rollback is not None:
-            target = run_at_step(directory, self._rollback.outer_step, self._weights)
-            if self._weights is None and (warning := ambiguity_warning(directory, self._rollback.outer_step)):
+            step = self._rollback.step
+            target = run_at_step(directory, step, self._weights)
+            if self._weights is None and (warning := ambiguity_warning(directory, target.facts.outer_step, step)):
                 self.warnings.append(warning)
             base = continuation.rolled_back(directory, latest or target, target, skips_data=self._rollback.skips_data)
         return base
@@ -134,14 +135,15 @@ class Resumption:
         directory = self._directory
         if not directory.has_tape:
             self.warnings.append(
-                f"{directory.tape} is missing. The merges after the checkpoint of step {saved.facts.outer_step:,} are "
+                f"{directory.tape} is missing. The merges after the checkpoint of step {saved.step:,} are "
                 "lost, and those steps will be trained again."
             )
         history = saved.history_in(directory)
         restore = history.ancestry.last("restore")
         if restore is not None and restore.incarnation > history.incarnation and not history.final:
+            step = saved.facts.scale.step(restore.outer_step)
             self.warnings.append(
-                f"The run was restored from its mirror at step {restore.outer_step:,}. Later merges are lost, and are "
+                f"The run was restored from its mirror at step {step:,}. Later merges are lost, and are "
                 "trained again unless the learners count the epochs of their own shards."
             )
         return history
@@ -159,16 +161,14 @@ class Resumption:
         if run_spec.config.total_tokens is not None:
             return self._resize_tokens(saved)
         reached = max([saved.facts.outer_step, *(merge.version.outer_step for merge in self.history.merges)])
-        position = f"step {reached:,}"
         if run_spec.length.unit is Unit.RECIPE_STEPS:
             reached = stored_recipe_step(saved, self.history)
-            position = f"step {reached:,} of its recipe, which is what this option counts"
         # An unchanged value can be outdated, because learners may have extended the run.
         if steps not in (None, run_spec.config.total_steps) and (
             steps != self._stored_steps() or (steps > reached and not run_spec.hello.steps_from_epochs)
         ):
             if steps <= reached:
-                raise ConfigError(f"--total-steps {steps} is too low: the run has reached {position}.")
+                raise ConfigError(f"--total-steps {steps} is too low: the run has reached step {reached:,}.")
             return run_spec.with_length(steps, is_explicit=True)
         epochs = math.nan
         with contextlib.suppress(OSError, ValueError):
@@ -228,7 +228,7 @@ class Resumption:
         assert self.saved is not None
         if [one.outer_step for one in restored] != [one.outer_step for one in self.saved.versions]:
             raise ConfigError(
-                f"A syncer shard no longer has its part of step {self.saved.facts.outer_step:,}, so the run was not "
+                f"A syncer shard no longer has its part of step {self.saved.step:,}, so the run was not "
                 "rolled back. Choose another step, or resume without --rollback-to."
             )
         self._commit(tape)
@@ -258,6 +258,5 @@ class Resumption:
         rollback._replace(number=self.incarnation).save(directory)
         skipped = " The data of the undone steps is skipped." if rollback.skips_data else ""
         tape.warn(
-            f"Rolling back to step {rollback.outer_step:,}. Newer checkpoints are moved to {directory.gone_back}."
-            + skipped
+            f"Rolling back to step {rollback.step:,}. Newer checkpoints are moved to {directory.gone_back}." + skipped
         )

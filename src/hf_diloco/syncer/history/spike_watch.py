@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.ancestry import Ancestry
+from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.protocol.syncer.faults.loss_spikes import Datasets, RecoveryDetector, Spike, SpikeDetector
 from hf_diloco.storage.rollback import Rollback, all_checkpoints, fallback_step, last_rollback
 from hf_diloco.storage.run_directory import RunDirectory
@@ -39,6 +40,7 @@ class SpikeWatch:
         self._config = config
         self._tape = tape
         self._directory = directory
+        self._scale: Callable[[], StepScale] = StepScale
         self._incarnation = 0
         self._num_spikes = 0
         self._found: Spike | None = None
@@ -48,14 +50,16 @@ class SpikeWatch:
         self._disk_warning: str | None = None
         self._check_disk_at = -math.inf
 
-    def begin(self, ancestry: Ancestry, incarnation: int, facts: Facts | None) -> None:
+    def begin(
+        self, ancestry: Ancestry, incarnation: int, facts: Facts | None, scale: Callable[[], StepScale] = StepScale
+    ) -> None:
         """Take over the spikes of an earlier syncer, unless the run has since returned to a step before them.
 
-        ``facts`` describes the checkpoint from which the run resumes, if any.
+        ``facts`` describes the checkpoint from which the run resumes, if any. ``scale`` names the steps.
         """
         if facts:
             self.detector = SpikeDetector(facts.recent_losses, facts.loss_datasets)
-        self._incarnation = incarnation
+        self._incarnation, self._scale = incarnation, scale
         self._last_rollback = last_rollback(self._directory)
         records = [record for record in read_spikes(self._directory) if facts and not _is_undone(record, ancestry)]
         self._follow([_Lasting(record, RecoveryDetector(record.spike)) for record in records])
@@ -90,7 +94,7 @@ class SpikeWatch:
             self._add(SpikeRecord(spike, self._step_before(spike), self._incarnation, self._found_at_step))
             self._tape.warn(
                 f"The training loss of the run has risen from {spike.usual_loss:.3g} to {spike.loss:.3g} since step "
-                f"{spike.last_usual_step:,}. {self._advice()}"
+                f"{self._scale().step(spike.last_usual_step):,}. {self._advice()}"
             )
         if self._lasting and now >= self._check_disk_at:
             self._check_disk_at = now + _CHECK_DISK_EVERY_SECONDS
@@ -124,7 +128,7 @@ class SpikeWatch:
             return "No checkpoint from before that is left. To keep older ones, raise --rollback-window-seconds."
         advice = (
             "If it does not recover, and the data has not become harder, stop the run and resume it with "
-            f"--rollback-to {step}. That checkpoint is kept until the loss has recovered."
+            f"--rollback-to {self._scale().step(step)}. That checkpoint is kept until the loss has recovered."
         )
         if self._config.mirror and step and fallback_step(self._directory, step) != step:
             advice += " It is spread over the syncer shards, so the mirror has no copy of it."
@@ -138,13 +142,13 @@ class SpikeWatch:
         status.later_spike = next(described, None)
 
     def _describe(self, record: SpikeRecord) -> LastingSpike:
-        rollback = self._last_rollback
+        rollback, step = self._last_rollback, record.checkpoint_step
         return LastingSpike(
             usual_loss=record.spike.usual_loss,
             loss=record.spike.loss,
             last_usual_step=record.spike.last_usual_step,
             checkpoint_step=record.checkpoint_step if record.checkpoint(self._directory) else None,
-            repeats_rollback=rollback.number > 0 and rollback.outer_step == record.checkpoint_step,
+            repeats_rollback=rollback.number > 0 and step is not None and rollback.step == self._scale().step(step),
         )
 
 

@@ -185,6 +185,8 @@ def _steps_mismatch(run_spec: RunSpec, hello: Hello) -> str | None:
     own, shared = hello.total_steps, run_spec.config.total_steps
     if run_spec.length.unit.given is not Unit.STEPS or own is None or shared is None or own == shared:
         return None
+    if hello.follows_length and own in run_spec.earlier_lengths:  # `stretch_of` fits its schedule to the new length
+        return None
     remedy = f"Set max_steps={shared} in its training arguments (--max_steps)"
     if not hello.steps_from_epochs:
         return (

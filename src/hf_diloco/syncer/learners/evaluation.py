@@ -20,7 +20,7 @@ class EvaluationSchedule:
     """Schedules periodic evaluations of the global model, each of which runs on a single learner."""
 
     def __init__(
-        self, rounds: RoundsView, links: SyncerLinks, tape: Tape, ledger: Ledger, reports: ScoreReports, outer_step: int
+        self, rounds: RoundsView, links: SyncerLinks, tape: Tape, ledger: Ledger, reports: ScoreReports, step: int
     ) -> None:
         self.evaluator: int | None = None  # the learner that was asked to evaluate
         self.has_begun = False  # the evaluator has confirmed the request
@@ -29,18 +29,18 @@ class EvaluationSchedule:
         self._links = links
         self._tape = tape
         self._reports = reports
-        self._last_step = self._step_before_request = outer_step
+        self._last_step = self._step_before_request = step
         self._has_warned = False
 
-    def request_if_due(self, outer_step: int) -> None:
+    def request_if_due(self, step: int) -> None:
         """Request an evaluation from an available learner, if one is due and none is running."""
         every = self._rounds.config.eval_every
         if every is None or self.evaluator is not None or self._rounds.phase is not RunPhase.TRAINING:
             return
-        if outer_step // every > self._last_step // every and (available := self._available(time.monotonic())):
+        if step // every > self._last_step // every and (available := self._available(time.monotonic())):
             self.evaluator = min(available, key=evaluator_rank).learner_id
             self.has_begun = False
-            self._step_before_request, self._last_step = self._last_step, outer_step
+            self._step_before_request, self._last_step = self._last_step, step
             self._links.send([self.evaluator], ms.Evaluate(best_score=self._reports.lowest_score(self.evaluator)))
 
     def _available(self, now: float) -> list[Member]:
@@ -68,11 +68,11 @@ class EvaluationSchedule:
         if self.evaluator == learner_id:
             self.evaluator = None
 
-    def end(self, learner_id: int, result: ms.Evaluated, outer_step: int) -> None:
+    def end(self, learner_id: int, result: ms.Evaluated, step: int) -> None:
         """Record that a learner has answered. One without a loss is asked again, because an overflow may not recur."""
         if self.evaluator == learner_id:
             self.evaluator = None
-        self._last_step = outer_step  # lets the learner train for a while before the next evaluation
+        self._last_step = step  # lets the learner train for a while before the next evaluation
         if result.digests:
             self.final.is_done = True
         elif result.loss is None and not self._has_warned:

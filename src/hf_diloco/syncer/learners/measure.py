@@ -66,6 +66,14 @@ class Measure:
             )
         )
 
+    @property
+    def num_recipe_steps(self) -> int | None:
+        """The steps that the recipe takes, or None if the run counts tokens or its learners' own steps."""
+        length, batch = self._run_spec.length, self._run_spec.recipe
+        if length.unit is Unit.EPOCHS and not batch.is_provisional:
+            return self._data.steps_in_batches_of(batch.size) or None
+        return int(length.amount) if length.unit is Unit.RECIPE_STEPS else None
+
     def _step_examples(self, learner_id: int) -> float:
         if self._run_spec.num_epochs is not None:
             reader = self._data.state.readers.get(learner_id)

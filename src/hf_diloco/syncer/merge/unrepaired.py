@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 
 from hf_diloco.protocol.syncer.view import RoundsView
-from hf_diloco.storage.rollback import fallback_step
+from hf_diloco.storage.rollback import named_fallback
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.tape import Tape
 
@@ -19,7 +19,7 @@ def warn_if_unrepaired(rounds: RoundsView, directory: RunDirectory, tape: Tape) 
         "The saved model is a recent average of models that trained apart for long, and may be worse than "
         f"each of them. Evaluate it before you use it, or continue the run for about {num_steps:,} steps."
     )
-    if step := fallback_step(directory, rounds.sound_step):
+    if step := named_fallback(directory, rounds.sound_step):
         path = directory.path.resolve()
         command = shlex.join(["hf-diloco", "export", str(path), f"{path}-step-{step}", "--checkpoint", str(step)])
         text += f" To export the newest checkpoint from before the average: {command}"

@@ -92,15 +92,14 @@ def _learner_line(learner: LearnerStatus, status: Status) -> str:
 
 
 def steps(status: Status) -> str:
-    """Format the step of the recipe or else the global step, and the last step if it is known."""
-    if status.recipe_total_steps:
-        return f"recipe step {count(status.recipe_step)} of {count(status.recipe_total_steps)}"
-    return f"step {count(status.outer_step)}{f' of {count(status.total_steps)}' if status.total_steps else ''}"
+    """Format the step of the run, and its last step if that is known."""
+    total = status.recipe_total_steps or (status.total_steps and status.step_scale.step(status.total_steps))
+    return f"step {count(status.step)}{f' of {count(total)}' if total else ''}"
 
 
-def _global_step(step: int, status: Status) -> str:
-    """Format the step of an evaluation or a checkpoint, which is a global step even if the run has a recipe."""
-    return f"global step {count(step)}" if status.recipe_total_steps else f"step {count(step)}"
+def step_at(outer_step: int, status: Status) -> str:
+    """Format the step of an evaluation or a checkpoint, given its global step."""
+    return f"step {count(status.step_scale.step(outer_step))}"
 
 
 def steps_line(status: Status) -> str:
@@ -123,8 +122,9 @@ def spike_line(status: Status) -> str:
 
 
 def _spike(spike: LastingSpike, status: Status) -> str:
-    remedy = "" if spike.checkpoint_step is None else f"; --rollback-to {spike.checkpoint_step} undoes that"
-    return f"the loss spiked after {_global_step(spike.last_usual_step, status)} and has not recovered{remedy}"
+    step = spike.checkpoint_step
+    remedy = "" if step is None else f"; --rollback-to {status.step_scale.step(step)} undoes that"
+    return f"the loss spiked after {step_at(spike.last_usual_step, status)} and has not recovered{remedy}"
 
 
 def wait_lines(status: Status) -> list[str]:
@@ -223,7 +223,7 @@ def _projected_traffic(status: Status) -> str:
 
 def mirror_line(status: Status) -> str:
     """Describe the newest copy in the mirror, and why the last upload failed."""
-    parts = [] if status.mirror_step is None else [_global_step(status.mirror_step, status)]
+    parts = [] if status.mirror_step is None else [step_at(status.mirror_step, status)]
     if (age := number(status.mirror_age_seconds)) is not None:
         parts.append(f"{count(age / 60)} min old" if parts else f"no upload for {count(age / 60)} min")
     if status.mirror_error:
@@ -252,11 +252,11 @@ def evaluation_line(status: Status) -> str:
             return ""
         if not (every := status.eval_every):
             return "evaluation: none yet, from the script or from --eval-every"
-        return f"global model: next evaluation at {_global_step(every * (status.outer_step // every + 1), status)}"
+        return f"global model: next evaluation at step {count(every * (status.step // every + 1))}"
     best_step, best = status.best_evaluation
     scale = (len(_BARS) - 1) / ((max(losses) - min(losses)) or 1)
     curve = "".join(_BARS[round((value - min(losses)) * scale)] for value in losses)
-    line = f"global model: loss {losses[-1]:.4f} {curve} best {best:.4f} at {_global_step(best_step, status)}"
+    line = f"global model: loss {losses[-1]:.4f} {curve} best {best:.4f} at {step_at(best_step, status)}"
     has_own_metric = any(one.metric != "loss" for one in status.script_results.best[:1])
     return line + _best_value(status) if has_own_metric else line
 

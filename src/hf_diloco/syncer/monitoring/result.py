@@ -6,7 +6,7 @@ import datetime
 from pathlib import Path
 
 from hf_diloco.storage.status_file import BetterModel, KeptModel, Status
-from hf_diloco.syncer.monitoring.formatting import count, loss, shorter
+from hf_diloco.syncer.monitoring.formatting import count, loss, shorter, step_at
 from hf_diloco.syncer.status.scores import best_model_lines, export_advice, lost_score_lines, selected_checkpoint
 
 _MAX_LEARNERS = 8
@@ -22,7 +22,7 @@ def saved_loss_line(status: Status) -> str:
     line = f"Evaluation loss of the {which} model: unknown, because no learner measured a finite one"
     if status.evaluations:
         step, last = status.evaluations[-1]
-        line += f" ({loss(last)} at step {count(step)})"
+        line += f" ({loss(last)} at {step_at(step, status)})"
     return line
 
 
@@ -30,9 +30,8 @@ def better_model_lines(status: Status, run_dir: Path) -> list[str]:
     """Warn if an earlier model was clearly better than the saved one, and give the command that exports it."""
     if (better := status.better_model) is None or selected_checkpoint(status):
         return []
-    lines = [
-        f"The saved model is worse than that of step {count(better.outer_step)}, whose loss was {loss(better.loss)}."
-    ]
+    when = step_at(better.outer_step, status)
+    lines = [f"The saved model is worse than that of {when}, whose loss was {loss(better.loss)}."]
     # If the script selects a model, its metric decides which one to export.
     if (step := better.checkpoint_step) is not None and not status.kept_models:
         kept = better.kept or KeptModel(checkpoint_step=step, is_exact=False, steps_ahead=step - better.outer_step)
@@ -66,7 +65,7 @@ def _lowest_loss_lines(status: Status, shown: list[BetterModel], run_dir: Path) 
     lines = []
     for lowest in shown:
         label = "Lowest loss" if lowest is status.lowest_losses[0] else "Lowest loss of another stage"
-        lines.append(f"{label}: {loss(lowest.loss)} at step {count(lowest.outer_step)}")
+        lines.append(f"{label}: {loss(lowest.loss)} at {step_at(lowest.outer_step, status)}")
         if lowest.kept:
             lines.append(export_advice(lowest.kept, run_dir))
     return lines

@@ -16,7 +16,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.transfers.link_policy import allows_lagging
-from hf_diloco.storage.rollback import NUM_HOURLY, fallback_step
+from hf_diloco.storage.rollback import NUM_HOURLY, named_fallback
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import History, SavedRun
 
@@ -114,7 +114,7 @@ def check_resharding(config: SyncerConfig, directory: RunDirectory, saved: Saved
         with contextlib.suppress(OSError, ValueError):
             previous = json.loads(directory.config.read_bytes()).get("syncer_shards", 1)
     if previous != config.syncer_shards:
-        step = fallback_step(directory) if previous > 1 else None
+        step = named_fallback(directory) if previous > 1 else None
         fallback = "" if step is None else f" If a shard's directory is lost, add --rollback-to {step} instead."
         raise ConfigError(
             f"Cannot change --syncer-shards from {previous} to {config.syncer_shards}: the run in {directory.path} has "

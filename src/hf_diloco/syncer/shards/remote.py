@@ -31,7 +31,7 @@ from hf_diloco.storage.files import NoRoomOnShardError, NotWrittenError
 from hf_diloco.storage.fragment_files import INCOMING, RemoteFragment, fragment_path, stored_fragments
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import journal_entry
-from hf_diloco.storage.rollback import fallback_step
+from hf_diloco.storage.rollback import named_fallback
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import Facts, read_history
@@ -301,7 +301,7 @@ class RemoteShards:
         if self.checkpoint is not None and stored_fragments(self.checkpoint, committed).keys() == committed.keys():
             seed = sm.Seed(read_meta(self.checkpoint)["facts"]["outer_step"], self._tape.size_bytes)
         peer.phase = "restoring"
-        self._send(peer.index, sm.Assign(self._run_spec.to_dict(), committed, seed, fallback_step(self._directory)))
+        self._send(peer.index, sm.Assign(self._run_spec.to_dict(), committed, seed, named_fallback(self._directory)))
 
     def _replay(self, peer: _Peer, tape_bytes: int | None) -> None:
         merges = [] if tape_bytes is None else read_history(self._directory.tape, tape_bytes).merges

@@ -146,7 +146,7 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     status.progress = run.view.share_done
     status.num_partitions = run.run_spec.hello.num_shards
     status.total_epochs = run.run_spec.num_epochs
-    _describe_recipe(status, run, status.progress)
+    _describe_recipe(status, run)
     status.total_steps = run.run_spec.last_step
     status.tokens_planned = run.ledger.tokens_planned(run.run_spec)
     status.tokens_undone = run.ancestry.tokens_undone
@@ -197,15 +197,12 @@ def _describe_incidents(status: Status, run: RunCoordinator) -> None:
     status.restored_steps = [fork.outer_step for fork in own_forks if fork.kind == "restore"]
 
 
-def _describe_recipe(status: Status, run: RunCoordinator, progress: float) -> None:
+def _describe_recipe(status: Status, run: RunCoordinator) -> None:
     recipe, length = run.run_spec.recipe, run.run_spec.length
     status.recipe_batch_size = recipe.size if recipe.is_known and recipe.is_settled else None
-    if length.unit is Unit.RECIPE_STEPS:
-        status.recipe_steps = status.recipe_total_steps = int(length.amount)
-    elif length.unit is Unit.EPOCHS and not recipe.is_provisional:
-        status.recipe_total_steps = run.data.steps_in_batches_of(recipe.size) or None
-    if status.recipe_total_steps:
-        status.recipe_step = round(progress * status.recipe_total_steps)
+    status.recipe_total_steps = run.shared_progress.measure.num_recipe_steps
+    status.recipe_steps = status.recipe_total_steps if length.unit is Unit.RECIPE_STEPS else None
+    status.recipe_step = run.step if status.recipe_total_steps else None
     num_examples = sum(one.examples_merged + one.examples_pending for one in run.ledger.accounts.values())
     first = run.run_spec.hello
     num_recipe_steps = recipe.step_after(num_examples) - first.recipe_step

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from hf_diloco.protocol.discard_reason import DiscardReason
+from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.storage.resume_command import RunCommands
 from hf_diloco.storage.status_file import LastingSpike, Status
 
@@ -16,9 +17,9 @@ def incident_lines(status: Status, commands: RunCommands) -> list[str]:
         lines.append(f"All bad data is listed in {commands.run_dir / 'quarantine.jsonl'}")
     lines += [*_fault_lines(status, commands), *_restore_lines(status)]
     if status.lasting_spike:
-        lines += _spike_lines(status.lasting_spike, "the spike", commands)
+        lines += _spike_lines(status.lasting_spike, "the spike", commands, status.step_scale)
     if status.later_spike:
-        lines += _spike_lines(status.later_spike, "this later spike", commands)
+        lines += _spike_lines(status.later_spike, "this later spike", commands, status.step_scale)
     lines += status.script_results.warnings
     # Errors and reasons come from other machines, and must not control the terminal.
     return ["".join(letter if letter.isprintable() else " " for letter in line) for line in lines]
@@ -47,20 +48,22 @@ def _restore_lines(status: Status) -> list[str]:
         return []
     num_restores = len(status.restored_steps)
     times = "" if num_restores == 1 else f" {num_restores:,} times, most recently"
+    step = status.step_scale.step(status.restored_steps[-1])
     return [
-        f"The run was restored from its mirror{times} at global step {status.restored_steps[-1]:,}. Any later merges "
-        "were lost with the syncer's disk."
+        f"The run was restored from its mirror{times} at step {step:,}. Any later merges were lost with the syncer's "
+        "disk."
     ]
 
 
-def _spike_lines(spike: LastingSpike, name: str, commands: RunCommands) -> list[str]:
+def _spike_lines(spike: LastingSpike, name: str, commands: RunCommands, scale: StepScale) -> list[str]:
     finding = (
-        f"The training loss spiked from {spike.usual_loss:.3g} to {spike.loss:.3g} after global step "
-        f"{spike.last_usual_step:,}, and has not recovered. Unless the data has become harder, the model is damaged."
+        f"The training loss spiked from {spike.usual_loss:.3g} to {spike.loss:.3g} after step "
+        f"{scale.step(spike.last_usual_step):,}, and has not recovered. Unless the data has become harder, the model "
+        "is damaged."
     )
     if spike.checkpoint_step is None:
         return [finding, f"No checkpoint from before {name} is left."]
-    command = commands.roll_back(spike.checkpoint_step, is_repeated=spike.repeats_rollback)
+    command = commands.roll_back(scale.step(spike.checkpoint_step), is_repeated=spike.repeats_rollback)
     return [
         finding,
         f"To undo {name}, {commands.instruction(command)}. To keep it from recurring, you can add --skip-data or "

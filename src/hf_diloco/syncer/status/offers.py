@@ -13,6 +13,7 @@ _TOLERATED_RISE = 0.01  # of the evaluation loss, from its lowest value to that 
 def describe_catalog(status: Status, catalog: Catalog) -> None:
     """Add the scores and the kept models to a status that has the loss of the saved model, if that is known."""
     status.script_results = script_results(catalog)
+    status.step_scale = catalog.scale
     status.lost_scores = catalog.lost
     for offer in catalog.offers:
         score, kept = offer.score, kept_model(offer, catalog)
@@ -58,11 +59,14 @@ def kept_model(offer: Offer, catalog: Catalog) -> KeptModel | None:
     found, weights = offer.checkpoint, offer.score.weights
     if found is None or weights is None:
         return None
-    # Commands name a checkpoint by its step, which leads to the first one of that name.
-    named = next((one for one in catalog.stored if one.path.name == step_name(found.outer_step)), None)
+    # Commands name a checkpoint by its step, which leads to the first one with the latest such global step.
+    step = catalog.scale.step(found.outer_step)
+    latest = max(one.outer_step for one in (found, *catalog.stored) if catalog.scale.step(one.outer_step) == step)
+    named = next((one for one in catalog.stored if one.path.name == step_name(latest)), None)
     is_exact = found.weights.digest == weights.digest
     return KeptModel(
         checkpoint_step=found.outer_step,
+        step=None if step == found.outer_step else step,
         is_exact=is_exact,
         steps_ahead=0.0 if is_exact else found.weights.step - weights.step,
         has_other_buffers=found.has_other_buffers,

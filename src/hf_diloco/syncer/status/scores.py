@@ -97,7 +97,7 @@ def _saved_by_script(score: ScriptScore) -> str:
 
 def export_advice(kept: KeptModel, run_dir: Path) -> str:
     """Say how close the syncer's checkpoint is to an evaluated model, and give the command that exports it."""
-    step = kept.checkpoint_step
+    step = kept.named_step
     named = run_dir.resolve() if run_dir.name in ("", "..") else run_dir
     target, number = f"{named}-step-{step}", 1
     while os.path.lexists(target):  # It may hold the export of another run, or of steps that were rolled back.

@@ -106,11 +106,10 @@ def overview(timeline: Timeline) -> Figure:
 
 
 def _label_steps(figure: Figure, timeline: Timeline, time: _TimeAxis) -> None:
-    """Show the global step below the loss, at equal intervals of time. It can fall, after a rollback."""
+    """Show the step below the loss, at equal intervals of time. It can fall, after a rollback."""
     at = (np.arange(_NUM_STEP_LABELS) + 0.5) * timeline.end / _NUM_STEP_LABELS
     steps = np.interp(at, _merges(timeline, "at"), _merges(timeline, "outer_step"))
-    unit = "global step" if timeline.recipe_position else "step"
-    labels = [f"{unit} {step:,.0f}" for step in steps]
+    labels = [f"step {timeline.scale.step(round(step)):,}" for step in steps]
     figure.update_xaxes(row=1, showticklabels=True, tickvals=time.place(at), ticktext=labels)
 
 

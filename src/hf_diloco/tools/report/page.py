@@ -65,7 +65,7 @@ def page(timeline: Timeline, title: str) -> str:
 def _position(timeline: Timeline) -> str:
     if timeline.recipe_position:
         step, num_steps = timeline.recipe_position
-        return f"recipe step {step:,} of {num_steps:,}"
+        return f"step {step:,} of {num_steps:,}"
     of_total = f" of {timeline.total_steps:,}" if timeline.total_steps else ""
     return f"step {min(timeline.outer_step, timeline.total_steps or math.inf):,}{of_total}"
 
@@ -82,7 +82,7 @@ def _losses(timeline: Timeline) -> dict[str, str]:
         for name, value in values_of(score).items():
             losses[f"held-out {escape(name)} of {describe_model(score)}"] = f"{value:.4f}"
     if better := timeline.better_model:
-        losses[f"lowest evaluation loss, at step {better.outer_step:,}"] = f"{better.loss:.4f}"
+        losses[f"lowest evaluation loss, at step {timeline.scale.step(better.outer_step):,}"] = f"{better.loss:.4f}"
     return losses
 
 

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.protocol.ancestry import Fork
 from hf_diloco.protocol.discard_reason import DiscardReason
+from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.storage import events
 from hf_diloco.storage.catalog.scores import ScriptScore
 from hf_diloco.storage.resume_command import RunCommands
@@ -165,6 +166,7 @@ class Timeline:
     warnings: list[str] = field(default_factory=list)  # about the model, from the status
     payoff: list[str] = field(default_factory=list)  # likewise
     goodput: float | None = None
+    scale: StepScale = field(default_factory=StepScale)  # from the status
     recipe_position: tuple[int, int] | None = None  # the recipe's step and length, from the status
     # These are the times and results of the scripts' own evaluations, which are sampled like the merges.
     script_scores: list[tuple[float, ScriptScore]] = field(default_factory=list)
@@ -223,6 +225,7 @@ class Timeline:
         self.training_loss = status.training_loss
         self.saved_model_loss, self.better_model = status.saved_model_loss, status.better_model
         self.last_script_score = status.script_results.latest
+        self.scale = status.step_scale
         if status.recipe_total_steps:
             self.recipe_position = status.recipe_step or 0, status.recipe_total_steps
         self.syncer_seconds = status.seconds
@@ -266,7 +269,7 @@ class Timeline:
     def _on_recovered(self, event: events.Recovered, now: float) -> None:
         for fork in event.ancestry.forks if event.ancestry else ():
             if fork.incarnation > self._recovered_by:
-                self._on_fork(fork, now)
+                self._on_fork(fork, fork.outer_step if event.step is None else event.step, now)
         self._recovered_by = event.incarnation
         self._ledger.remove_merged(event.tokens_lost, are_lost=True)
         if self._outage is not None:
@@ -274,10 +277,10 @@ class Timeline:
         self.outer_step = event.outer_step
         self._merged_at_step = {index: one.adopted.outer_step for index, one in enumerate(event.fragments)}
 
-    def _on_fork(self, fork: Fork, now: float) -> None:
+    def _on_fork(self, fork: Fork, step: int, now: float) -> None:
         if fork.kind == "branch" and not self.num_merges:  # its tape opens with the start of the parent's syncer
             self.incidents, self.outages, self._outage = [], [], None
-        self.incidents.append(Incident(now, None, IncidentKind.CONTINUED, f"{fork.kind} at step {fork.outer_step:,}"))
+        self.incidents.append(Incident(now, None, IncidentKind.CONTINUED, f"{fork.kind} at step {step:,}"))
         if fork.tokens_merged is not None:
             removed = self.tokens.merged - fork.tokens_merged
             are_lost = fork.kind == "restore" and removed > 0
