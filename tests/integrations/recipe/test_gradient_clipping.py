@@ -34,7 +34,7 @@ class Norms(TrainerCallback):
 )
 def test_trainer_clips_a_hard_batch_for_four_learners(tmp_path, settings, optim, expected):
     run, norms = Run(tmp_path, expected_learners=4, recipe_learners=1, start_timeout_seconds=0, **settings), Norms()
-    trainer = run.trainer(0, norms, max_steps=2, max_grad_norm=0.01, optim=optim)
+    trainer = run.trainer(0, norms, max_steps=2, per_device_train_batch_size=1, max_grad_norm=0.01, optim=optim)
     for weight in trainer.model.parameters():
         weight.register_hook(lambda gradient: gradient * 1e4**trainer.state.global_step)
     # With tensor parallelism, Trainer clips without the accelerator.
