@@ -92,7 +92,8 @@ def test_paper_preset_matches_a_plain_loop():
     learners = [Learner(size) for size in BATCH_SIZES]
     run = VirtualRun(config, learners, [Speed(link_seconds=0.01)] * 3, shares_steps=True)
     run.run(until=NUM_STEPS + 0.5)
-    assert learners[0].schedule.progress == pytest.approx(NUM_STEPS / 1000, abs=0.002)
+    num_kept = NUM_STEPS * (INTERVAL - 1) / INTERVAL  # An overwritten step does not count toward the recipe.
+    assert learners[0].schedule.progress == pytest.approx(num_kept / 1000, abs=0.002)
     assert run.participants == {3: 12}
     expected = plain_loop([fragment.slices[0].name for fragment in run.run_spec.layout.fragments])
     torch.testing.assert_close(run.state.tensors(), expected, rtol=0, atol=1e-5)
