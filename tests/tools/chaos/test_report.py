@@ -67,7 +67,7 @@ def test_report_matches_hand_computed_values():
         ("kill", "syncer", True),
     ]
     assert report["gaps"] == {"count": 4, "median": 2.0, "p99": 3.0, "max": 3.0}
-    assert report["tokens"] == {"trained": 59, "merged": 42, "lost": 18, "overwritten": 0, "voided": 0, "held": 0}
+    assert report["tokens"] == {"trained": 59, "merged": 42, "lost": 17, "overwritten": 0, "voided": 0, "held": 0}
     assert report["problems"] == []
     file = io.StringIO()
     Console(file=file, width=100).print(render({**report, "goodput": 0.977}))
