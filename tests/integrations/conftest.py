@@ -1,5 +1,7 @@
 """Fixtures for the integration tests."""
 
+import weakref
+
 import pytest
 from scripted import ScriptedLearner
 from trainers import Run
@@ -11,6 +13,12 @@ from hf_diloco.integrations.shared import membership
 def _no_environment(monkeypatch):
     for name in ("SYNCER", "LEARNER_ID", "NUM_SHARDS", "TOKEN", "TOKEN_FILE"):
         monkeypatch.delenv(f"HF_DILOCO_{name}", raising=False)
+
+
+@pytest.fixture(autouse=True)
+def _no_earlier_memberships(monkeypatch):
+    """A loop that another test has abandoned stays in its run until it is collected."""
+    monkeypatch.setattr(membership, "_memberships", weakref.WeakValueDictionary())
 
 
 @pytest.fixture

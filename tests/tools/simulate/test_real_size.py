@@ -7,6 +7,7 @@ import torch
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError
+from hf_diloco.protocol.schedule import StepSpec
 from hf_diloco.tools.simulate.real_size import RealSize
 from hf_diloco.tools.simulate.virtual_network import Speed
 from hf_diloco.tools.simulate.virtual_run import VirtualRun
@@ -20,6 +21,7 @@ class Drifting:
     """A model in which each step adds 1 to every parameter. With Muon, the run wants to merge after every step."""
 
     uses_muon = True
+    step_spec = StepSpec(is_scalable=True)
 
     def __init__(self):
         self.shapes = {"weight": (24 * 256,)}
