@@ -116,6 +116,7 @@ class Facts:
     rate_factor: float = 1.0  # of the latest merge; see protocol/syncer/damping/damper.py
     damping: DampingTotals = field(default_factory=DampingTotals)
     scale: StepScale = field(default_factory=StepScale)
+    num_recipe_steps: int | None = None  # of the whole run, if they are known
 
 
 def save_run(
@@ -193,6 +194,11 @@ class SavedRun:
         except (msgspec.ValidationError, KeyError, TypeError) as error:
             raise DiLoCoError(f"The checkpoint {checkpoint.path} has invalid metadata: {error}.") from None
         return cls(checkpoint, RunSpec.from_dict(checkpoint.meta["terms"]), facts)
+
+    @property
+    def digests(self) -> list[str]:
+        """The digest of each fragment, which identify the model."""
+        return [fragment["digest"] for fragment in self.checkpoint.meta["fragments"]]
 
     @property
     def step(self) -> int:

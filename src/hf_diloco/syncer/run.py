@@ -719,6 +719,7 @@ class RunCoordinator:
             formats=copy.deepcopy(self.ledger.formats),
             damping=copy.deepcopy(self.ledger.damping),
             scale=self.catalog.scale,
+            num_recipe_steps=self.shared_progress.measure.num_recipe_steps,
         )
 
     def save(self) -> None:

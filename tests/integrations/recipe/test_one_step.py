@@ -57,6 +57,18 @@ def test_status_and_commands_count_the_steps_of_the_recipe(run, tmp_path, capsys
     assert again.syncer._resumption.saved.facts.outer_step == status.outer_step
 
 
+@pytest.mark.parametrize("length", [{"max_steps": 20}, {"max_steps": -1, "num_train_epochs": 1}], ids=str)
+def test_export_writes_the_same_card_as_the_run(run, tmp_path, length):
+    run = run(recipe_learners=2, eval_every=12)
+    run.train(run.trainer(0, **length))
+    export(run.directory.path, tmp_path / "exported")
+    card = (run.directory.model / "README.md").read_text()
+    num_steps = run.directory.load_status().recipe_total_steps
+    assert f"- steps: {num_steps} of {num_steps}\n" in card
+    assert "- held-out loss of this model: " in card
+    assert (tmp_path / "exported" / "README.md").read_text() == card
+
+
 def test_total_steps_lengthens_a_run_without_an_edit_of_its_script(run):
     arguments = {"max_steps": 10, "warmup_steps": 4, "save_strategy": "steps", "save_steps": 10}
     first = run()

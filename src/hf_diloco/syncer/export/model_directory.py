@@ -99,6 +99,7 @@ def prepare_export(files: Mapping[str, bytes]) -> None:
 
 def export_checkpoint(saved: SavedRun, out: Path) -> str | None:
     """Export the model of a checkpoint. See :func:`export_model`."""
+    num_steps = saved.facts.num_recipe_steps
     facts = run_facts(
         saved.run_spec.config,
         [Account(**values) for values in saved.facts.accounts],
@@ -110,10 +111,12 @@ def export_checkpoint(saved: SavedRun, out: Path) -> str | None:
         workload=saved.facts.workload,
         formats=saved.facts.formats,
         damping=saved.facts.damping,
+        recipe_position=(min(saved.step, num_steps), num_steps) if num_steps else None,
     )
     facts |= script_facts(saved.run_spec)
     notice = export_model(saved.lazy_tensors(), saved.auxiliary_tensors, saved.checkpoint.files, out, facts)
-    add_evaluation(Path(out), saved.catalog())
+    catalog = saved.catalog()
+    add_evaluation(Path(out), catalog, catalog.scores.loss_of(saved.digests))
     return notice
 
 

@@ -48,6 +48,12 @@ class _MergedRun(SavedRun):
     fragments: Sequence[Tensor]
     latest_auxiliary: dict[str, Tensor]
     warning: str | None = None
+    merges: Sequence[events.Round] = ()
+
+    @property
+    def digests(self) -> list[str]:
+        latest = {merge.fragment_index: merge.digest for merge in self.merges if not self.includes(merge)}
+        return [latest.get(index, digest) for index, digest in enumerate(super().digests)]
 
     @property
     def auxiliary_tensors(self) -> dict[str, Tensor]:
@@ -119,7 +125,7 @@ def _merge(directory: RunDirectory, saved: SavedRun, scratch: Path) -> _MergedRu
             warning += " If that syncer shard has its directory elsewhere, copy its journal there."
     for values, _ in read_auxiliary(directory.journal, states):
         auxiliary.update(of_model(values))
-    return _MergedRun(saved.checkpoint, saved.run_spec, facts, fragments, auxiliary, warning)
+    return _MergedRun(saved.checkpoint, saved.run_spec, facts, fragments, auxiliary, warning, merges)
 
 
 def _apply(

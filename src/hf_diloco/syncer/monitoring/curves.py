@@ -30,7 +30,7 @@ class Curves:
 
     def training(self, status: Status) -> list[Point]:
         """Return the training loss and the learning rate, if the run has taken a step since the last call."""
-        step, loss = _step_of(status), status.training_loss
+        step, loss = status.step, status.training_loss
         if loss is None or step == self._trained_step:
             return []
         self._trained_step = step
@@ -50,7 +50,7 @@ class Curves:
         """
         points = []
         for step, loss in sorted(_evaluations(status).items()):
-            if step not in self._evaluated_steps and (is_last or step < _step_of(status)):
+            if step not in self._evaluated_steps and (is_last or step < status.step):
                 self._evaluated_steps.add(step)
                 points.append(Point(step, {"eval/loss": loss}))
         return points
@@ -65,7 +65,7 @@ class Curves:
                     values[f"diloco/{name}"] = value
                 elif learner_id in active:
                     values[f"{name.removeprefix('learner_')}/learner-{learner_id}"] = value
-        return [Point(_step_of(status), values)]
+        return [Point(status.step, values)]
 
     def _has_news(self, row: LearnerStatus) -> bool:
         state = row.steps, row.hung, row.finished
@@ -74,14 +74,10 @@ class Curves:
         return has_changed and (row.is_connected or bool(row.finished))
 
 
-def _step_of(status: Status) -> int:
-    return status.outer_step if status.recipe_step is None else status.recipe_step
-
-
 def _evaluations(status: Status) -> dict[int, float]:
     """Return the held-out loss by step. The global model's takes the place of a learner's local one."""
     losses = {}
     for score in sorted(status.script_results.recent, key=lambda one: (one.model != "local", one.model == "final")):
         if score.loss is not None:
             losses[score.global_step if score.recipe_step is None else score.recipe_step] = score.loss
-    return dict(status.evaluations) | losses
+    return {status.step_scale.step(outer_step): loss for outer_step, loss in status.evaluations} | losses
