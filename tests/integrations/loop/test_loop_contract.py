@@ -191,7 +191,7 @@ def test_reported_loss_is_the_mean_of_the_accumulated_batches(run, accelerator, 
         ("--num_epochs 4", 24, 4, Length(8, 4)),
         ("--num_epochs 8", 24, 2, Length(24, 8)),
         ("--num-train-epochs 20", 60, 2, Length(60, 20)),
-        ("--save_steps 60 --max_steps 7 --epochs 10.5", 60, 1, Length(60, 10, may_be_steps=True)),
+        ("--save_steps 60 --max_steps 7 --epochs 10.5", 60, 1, Length(60, 10)),
         ("", 12, 2, Length(12, 4, epochs_by_batches=2)),
         ("", 12, 4, Length(12, 6, epochs_by_batches=2)),
         ("", 9, 2, Length(9, 3)),  # one and a half passes of batches
@@ -205,16 +205,11 @@ def test_options_of_the_script_settle_the_length(accelerator, monkeypatch, optio
     assert inferred_length(script.accelerator, script.loader, [script.scheduler]) == replace(expected, is_inferred=True)
 
 
-@pytest.mark.parametrize(
-    ("has_peers", "length"), [(True, None), (False, None), (True, {"total_steps": 60}), (True, {"epochs": 10})]
-)
-def test_doubtful_unit_is_asked_for_before_training(run, accelerator, capsys, monkeypatch, has_peers, length):
-    monkeypatch.setattr(Membership, "has_peers", lambda _: has_peers)
+@pytest.mark.parametrize("length", [None, {"total_steps": 60}, {"epochs": 10}])
+def test_length_that_may_count_steps_or_epochs_trains(run, accelerator, length):
+    """The learners share steps as they share epochs, so both readings train the same examples."""
     script = Script(accelerator(run(), length=length), functools.partial(linear, num_steps=60))
-    if has_peers and not length:
-        assert_rejected(capsys, lambda: next(iter(script.loader)), "`--total-steps 60` if each learner")
-    else:
-        assert len(next(iter(script.loader))) == 4
+    assert len(next(iter(script.loader))) == 4
 
 
 @pytest.mark.parametrize(("num_epochs", "length"), [(2, None), (4, None), (2, {"epochs": 2})])
