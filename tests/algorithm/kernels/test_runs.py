@@ -68,7 +68,7 @@ def test_launched_processes_inherit_the_kernel_settings(monkeypatch):
 
 LIFECYCLE = """
 import atexit, os, sys, threading, numpy, torch
-from hf_diloco import kernels
+from hf_diloco.algorithm import kernels
 from hf_diloco.learner import exchange
 
 def encode(size):
