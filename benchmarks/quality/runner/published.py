@@ -17,6 +17,7 @@ from runner.tables import markdown, update_page
 PAGE = Path(__file__).parents[3] / "docs" / "quality.md"
 GUIDE = Path(__file__).parents[1] / "README.md"
 RULE, PREVIOUS_RULE = "0.14.0/5", "0.13.0/4"
+SHORT_RULE = "0.15.0/5"  # The short recipes depend on the division of the device batch, which this release has added.
 FRESH_SEEDS = (201, 202, 203)
 LONG_SEED = 301  # The group "pythia" has only this one, on which nothing was tuned.
 LARGER_SEED = 101  # The group "larger" has only this one, on which release 0.12.0 was tuned.
@@ -91,7 +92,7 @@ def long_record(cell: str) -> Record:
 
 def fresh_records(cell: str) -> list[Record]:
     """Return the runs of the present rule on seeds that did not serve for tuning."""
-    return newest(Results(RESULTS), cell, RULE, FRESH_SEEDS)
+    return newest(Results(RESULTS), cell, SHORT_RULE if cell in SHORT else RULE, FRESH_SEEDS)
 
 
 def mean_change(cell: str) -> float:
