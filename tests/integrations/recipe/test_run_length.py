@@ -214,3 +214,10 @@ def test_learner_takes_no_step_in_a_run_that_has_all_its_tokens(run, monkeypatch
     run.train(trainer := learner(run, 0, table(200), max_steps=20))
     assert not reads(trainer)
     torch.testing.assert_close(trainer.model.state_dict(), run.syncer.model()[0], atol=0, rtol=0)
+
+
+def test_own_stream_is_read_to_its_end_by_a_learner_that_exceeds_max_steps(run, monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_DISTRIBUTE_DATA", "0")
+    run = run(recipe_learners=2)
+    run.train(trainer := learner(run, 0, table(24).to_iterable_dataset(), max_steps=4))
+    assert [number for batch in batches(trainer) for number in batch] == [*range(24), *range(8)]

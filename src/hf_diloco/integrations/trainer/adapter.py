@@ -6,6 +6,7 @@ No other module writes Trainer's counters or its ``control``. The helpers in ``T
 from __future__ import annotations
 
 import copy
+import sys
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import closing
@@ -161,6 +162,8 @@ class TrainerAdapter:
         wrap(handler, "on_train_end", self._on_train_end)
         if self._session.data or may_run_out_unevenly(trainer, dataloader):
             wrap(trainer, "get_batch_samples", self._get_batch_samples)
+        if self._is_stream and not self._session.data:
+            wrap(trainer, "get_batch_samples", self._end_epoch_with_stream)
         if self._session.epochs:
             wrap(handler, "on_epoch_begin", self._on_epoch_begin)
             wrap(handler, "on_epoch_end", lambda original, args, state, control: control)
@@ -189,6 +192,12 @@ class TrainerAdapter:
             batches, num_items = session.data.batches(original, num_batches, *args, **kwargs)
         if not batches:  # The run has ended while `Membership.next_batch` waited for data.
             self.trainer.control.should_training_stop = True
+        return batches, num_items
+
+    def _end_epoch_with_stream(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        batches, num_items = original(*args, **kwargs)
+        if not batches:
+            self.trainer.control.should_epoch_stop = True
         return batches, num_items
 
     def _training_step(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -465,7 +474,16 @@ class TrainerAdapter:
         # A learner that counts the epochs of its own data ends with them. Any other may have to make up for the rest.
         follows_run = self._distributes or self.trainer.args.max_steps > 0
         self._num_epochs = values[0] if follows_run else 0
-        return (UnboundedEpochs(values[0]), *values[1:]) if follows_run else values
+        if not follows_run:
+            return values
+        # Trainer would restart a loader without a length after `max_steps`, which a fast learner exceeds.
+        is_attached = self._callback() in self.trainer.callback_handler.callbacks
+        num_epoch_steps = UnboundedEpochs(values[1]) if self._is_stream and is_attached else values[1]
+        return (UnboundedEpochs(values[0]), num_epoch_steps, *values[2:])
+
+    @property
+    def _is_stream(self) -> bool:
+        return self._num_epochs == sys.maxsize  # Trainer's value for a loader without a length
 
     def _evaluate_for_syncer(self) -> tuple[float, float] | None:
         requests = dict(vars(self.trainer.control))
