@@ -147,10 +147,11 @@ def test_learner_recovers_from_rank_failure_and_preemption(start_run: Any, kind:
     run.wait_for_rounds(4, lambda line: True, "merges without it", since=len(run.rounds()))
     check_ranks_agree(run, "first", to_the_end=False)
 
+    saved_step = int(last_checkpoint(directory).rpartition("-")[2])
     learner = run.start_learner(1, name="second", **options)
     until_merged(run, 2)
     if kind != "ddp":
-        check_resumed(run, learner)
+        check_resumed(run, learner, saved_step)
     ranks_of(learner)[1].terminate()  # rank 0 learns of the signal only from this rank
     assert learner.wait() == 0, learner.tail()
     check_ranks_agree(run, "second")
@@ -193,7 +194,7 @@ def moments(run: Run, name: str, rank: int) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (run.path / f"{name}.rank-{rank}.moments").read_text().splitlines()]
 
 
-def check_resumed(run: Run, learner: Process) -> None:
+def check_resumed(run: Run, learner: Process, saved_step: int) -> None:
     """Check that both ranks restored the optimizer state from the last complete checkpoint and skipped the warm-up."""
     log = learner.tail(1 << 20)
     assert "resuming with the restored optimizer state" in log
@@ -201,6 +202,6 @@ def check_resumed(run: Run, learner: Process) -> None:
     for rank in (0, 1):
         begins = moments(run, "second", rank)[0]
         assert begins["begins"]
-        saved = [line for line in moments(run, "first", rank) if line["step"] == begins["step"]]
+        saved = [line for line in moments(run, "first", rank) if line["step"] == saved_step]
         assert [line["digest"] for line in saved if not line["begins"]] == [begins["digest"]] != [None]
-        assert diary(run, "second", rank)[1]["step"] == begins["step"] + 1 > 1
+        assert diary(run, "second", rank)[1]["step"] == begins["step"] + 1 > saved_step  # It skips missed steps.
