@@ -163,9 +163,8 @@ class Resumption:
         reached = max([saved.facts.outer_step, *(merge.version.outer_step for merge in self.history.merges)])
         if run_spec.length.unit is Unit.RECIPE_STEPS:
             reached = stored_recipe_step(saved, self.history)
-        # An unchanged value can be outdated, because learners may have extended the run.
         if steps not in (None, run_spec.config.total_steps) and (
-            steps != self._stored_steps() or (steps > reached and not run_spec.hello.steps_from_epochs)
+            steps != self._stored_steps() or (steps > reached and not _may_be_outdated(steps, run_spec))
         ):
             if steps <= reached:
                 raise ConfigError(f"--total-steps {steps} is too low: the run has reached step {reached:,}.")
@@ -260,3 +259,12 @@ class Resumption:
         tape.warn(
             f"Rolling back to step {rollback.step:,}. Newer checkpoints are moved to {directory.gone_back}." + skipped
         )
+
+
+def _may_be_outdated(steps: int, run_spec: RunSpec) -> bool:
+    """Return whether learners may have changed the length since a syncer was first given ``steps``.
+
+    They never lower it. A higher value was lost with a syncer that died before its first checkpoint.
+    """
+    is_higher = run_spec.length.unit is Unit.STEPS and steps > run_spec.length.amount
+    return run_spec.hello.steps_from_epochs and not is_higher
