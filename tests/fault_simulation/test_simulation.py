@@ -66,7 +66,7 @@ def test_long_correct_runs_stay_within_the_limits_of_the_simulation():
 @pytest.mark.long
 def test_no_ending_harms_the_model():
     output = output_of("endings")
-    assert "0 of 21 seeds failed" in output
+    assert "0 of 23 seeds failed" in output
     assert "documented limit" not in output
 
 
