@@ -170,8 +170,7 @@ def learners(tmp_path, monkeypatch, seed, no_spare_data):
     hub, lock = InProcessHub(), threading.Lock()
     # With a quorum of 2 no update is late. A learner that is stopped must not be waited for.
     waits = {"link_timeout_seconds": 0.5, "finish_wait_seconds": 1} if passes_until_stop(SHAPES[seed]) else {}
-    # With divided batches, a fast learner can reach the script's own count, and break before the run has ended.
-    config = SyncerConfig(**SETTINGS, **waits, min_quorum=2, recipe_learners=2 if SHAPES[seed]["breaks"] else 1)
+    config = SyncerConfig(**SETTINGS, **waits, min_quorum=2)
     syncer = Syncer(config, hub, RunDirectory(tmp_path / "run"))
     scripts = {}
 

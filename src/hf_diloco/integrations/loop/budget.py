@@ -46,6 +46,11 @@ class StepBudget:
         return self.num_steps - self.num_taken
 
     @property
+    def may_be_spent(self) -> bool:
+        """Whether the script has taken its last step, if it has derived its count from the epoch of its checkpoint."""
+        return self.num_left <= self._num_doubtful
+
+    @property
     def is_nearly_spent(self) -> bool:
         """Whether so few steps are left that a complete run should wait for them, and for a save at the last one."""
         return 0 < self.num_left <= self._num_tolerated

@@ -237,6 +237,9 @@ class LoopSession:
         num_steps = self.member.position.num_planned_steps or 1
         num_epochs = self.setup.length.num_epochs
         epoch_step = round(num_steps * state.get("epoch", 0) / num_epochs) if num_epochs else 0
+        if "num_ranks" in state and self.setup.accelerator is not None:
+            # An epoch of plain training on more ranks had fewer steps.
+            epoch_step = state["num_updates"] * state["num_ranks"] // self.setup.accelerator.num_processes
         return StepBudget(num_steps, state.get("num_updates", 0), epoch_step)
 
     def _source(self, group: ProcessGroup | None) -> Source:

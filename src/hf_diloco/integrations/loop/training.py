@@ -286,7 +286,7 @@ class AttachedTraining:
         """Wait for the run to end if the script exited its loop with ``break`` after its last planned step."""
         try:
             self._release_step()
-            if self.is_open and self._is_past_plan and self.has_stepped:
+            if self.is_open and (self._is_past_plan or self.session.budget.may_be_spent) and self.has_stepped:
                 self._finish()
         except BaseException as error:  # Python ignores exceptions raised while a generator is collected
             self._error = error
