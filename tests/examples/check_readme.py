@@ -132,13 +132,14 @@ def form_of(line):
 
 
 @pytest.mark.parametrize("name", ["first", "second"])
-def test_learner_adds_only_its_join_line_to_plain_training(hosts, name):
+def test_learner_adds_only_its_join_and_its_division_to_plain_training(hosts, name):
     lines = console_lines(hosts / name)
     plain = set(map(form_of, console_lines(hosts / "alone")))
     # A learner reports a wait every ten seconds, and may have to wait for the other one to start.
     added = [line for line in lines if form_of(line) not in plain and not re.fullmatch(START_WAIT, line)]
-    assert len(added) == 1, added
+    assert len(added) == 2, added
     assert re.fullmatch(r"\[learner [01]\] joined the run at 127\.0\.0\.1:\d+ \(transport: rpc, ranks: 2\)", added[0])
+    assert re.fullmatch(r"\[learner [01]\] divides the script's gradient accumulation of 2 batches\.", added[1])
     assert plain <= set(map(form_of, lines))
     bars = [line for line in lines if form_of(line) == "BAR"]
     assert re.match(r"100%\|.*\| 40/40 ", bars[-1])

@@ -49,6 +49,13 @@ class Gradients(TrainerCallback):
         self.values.append(model.terms.grad.clone())
 
 
+class LogsEveryStep(TrainerCallback):
+    """Logs each of the learner's own steps, whereas `logging_steps` counts those of the recipe."""
+
+    def on_step_end(self, args, state, control, **kwargs):
+        control.should_log = True
+
+
 @pytest.fixture
 def train(run, tmp_path, monkeypatch):
     """Return a function that trains on answers of the given lengths, and returns each step's loss and gradient."""
@@ -77,6 +84,7 @@ def train(run, tmp_path, monkeypatch):
             monkeypatch.setattr(Recipe, "adapt", lambda self, who, schedule: schedule._replace(batch_share=share))
             divided = run(recipe_learners=1, num_fragments=1)
             DiLoCoCallback(plugin(0), link=lambda: divided.hub.connect(0)).attach(trainer)
+            trainer.add_callback(LogsEveryStep())
             divided.train(trainer)
         return [entry["loss"] for entry in trainer.state.log_history if "loss" in entry], torch.stack(gradients.values)
 
