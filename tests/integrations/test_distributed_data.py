@@ -237,7 +237,9 @@ def test_data_is_distributed_after_trl_packing(run, is_stream, no_spare_data):
     run, trainers = run(expected_learners=2), []
     words = Tokenizer(models.WordLevel({"<pad>": 0, "<unk>": 1, "<eos>": 2}, unk_token="<unk>"))
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=words, pad_token="<pad>", eos_token="<eos>")
-    data = table(63).skip(3)
+    # Such short steps outrun the syncer's reports, so the stream is too long for a learner to reach its second pass.
+    size = 1002 if is_stream else 63
+    data = table(size).skip(3)
     for who in range(2):
         arguments = SFTConfig(
             output_dir=str(run.path / "out"),
@@ -252,9 +254,10 @@ def test_data_is_distributed_after_trl_packing(run, is_stream, no_spare_data):
             packing_strategy="wrapped",
             max_length=3,
         )
-        recorder = Recorder()
+        recorder, model = Recorder(), make_model()
+        model.resize_token_embeddings(size, mean_resizing=False)
         trainer = SFTTrainer(
-            model=make_model(),
+            model=model,
             args=arguments,
             train_dataset=data.to_iterable_dataset() if is_stream else data,
             processing_class=tokenizer,
