@@ -27,7 +27,7 @@ from hf_diloco.errors import SyncerUnreachableError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.shards import STOPPED_WAITING
 from hf_diloco.storage.events import Event, Extended
-from hf_diloco.storage.rollback import all_checkpoints, stored_scale
+from hf_diloco.storage.rollback import named_checkpoints
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import Status, as_status, write_status
 from hf_diloco.storage.tape import read_events
@@ -149,8 +149,7 @@ class Run:
         """Return the steps that commands accept, each with the global step of its checkpoint."""
         if not self.path.exists():
             return {}
-        scale = stored_scale(self.directory)
-        return {scale.step(outer_step): outer_step for outer_step in sorted(all_checkpoints(self.directory))}
+        return {step: outer_step for step, (outer_step, _) in named_checkpoints(self.directory).items()}
 
     def service_name(self, learner_id: int) -> str | None:
         """Return the name of the processes that have had an id, or None if the id is inherited from another run."""

@@ -1,10 +1,19 @@
-"""Tests for the checkpoints that the syncer saves every `save_every` steps."""
+"""Tests for the checkpoints that the syncer saves every `save_every` steps, and for the steps that name them."""
+
+import re
+from dataclasses import replace
 
 import pytest
 from made_up_run import MadeUpRun
 
+from hf_diloco.protocol.ancestry import Ancestry
+from hf_diloco.protocol.step_scale import Segment, StepScale
+from hf_diloco.protocol.syncer.faults.loss_spikes import Spike
 from hf_diloco.storage.checkpoint import checkpoints_by_step
+from hf_diloco.storage.fragment_files import fragment_path
+from hf_diloco.storage.rollback import named_fallback
 from hf_diloco.storage.saved_run import archive_newer_checkpoints, latest_run, run_at_step
+from hf_diloco.syncer.history.spike_watch import SpikeWatch
 
 pytestmark = pytest.mark.fast
 
@@ -23,3 +32,36 @@ def test_save_every_checkpoints_are_kept_longer_than_regular_ones(tmp_path):
     archive_newer_checkpoints(run.directory, 6)
     assert latest_run(run.directory).facts.outer_step == 6
     assert list(checkpoints_by_step(run.directory.joint)) == [6]
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Return a run whose step 1 has the checkpoint of global step 4, and whose step 2 has those of 7, 8 and 9."""
+    run, scale = MadeUpRun(tmp_path, keep_checkpoints=4, sync_every=3), StepScale((Segment(0, 0.0, 0.25),))
+    for outer_step in (4, 7, 8, 9):
+        run.merge(outer_step - run.step)
+        run.saver.begin(replace(run.facts(), scale=scale))
+        run.saver.result(wait=True)
+    yield run
+    run.tape.close()
+
+
+def test_step_names_its_latest_checkpoint_with_all_fragments(run):
+    for outer_step in (9, 8, 7):
+        assert named_fallback(run.directory) == 2
+        saved = run_at_step(run.directory, 2)
+        assert saved.facts.outer_step == outer_step
+        fragment_path(saved.checkpoint.path, 1).unlink()
+    assert named_fallback(run.directory) == 1
+
+
+@pytest.mark.parametrize(("max_step", "expected"), [(8, 4), (9, 9)])
+def test_advice_does_not_lead_to_a_later_checkpoint_of_the_same_step(run, monkeypatch, max_step, expected):
+    watch = SpikeWatch(run.run_spec.config, run.tape, run.directory)
+    watch.begin(Ancestry(), 1, None, lambda: latest_run(run.directory).facts.scale)
+    monkeypatch.setattr(watch.detector, "add", lambda *_: Spike(2.0, 4.0, max_step + 3, {0: 2.0}))
+    watch.record_losses(20, {0: 4.0}, {})
+    watch.poll(0)
+    (advised,) = re.findall(r"--rollback-to (\d+)", run.directory.tape.read_text())
+    for step in (int(advised), named_fallback(run.directory, max_step)):
+        assert run_at_step(run.directory, step).facts.outer_step == expected

@@ -99,7 +99,7 @@ def release_fallback(directory: RunDirectory, latest: Path) -> None:
 
 def fallback_step(directory: RunDirectory, max_step: float = math.inf) -> int | None:
     """Return the step of the newest checkpoint that contains all fragments, ignoring the initial checkpoint."""
-    paths = {step: path for step, path in all_checkpoints(directory).items() if step <= max_step}
+    paths = {step: path for step, path in named_checkpoints(directory).values() if step <= max_step}
     return next((step for step in sorted(paths, reverse=True) if step and has_all_fragments(paths[step])), None)
 
 
@@ -107,6 +107,20 @@ def named_fallback(directory: RunDirectory, max_step: float = math.inf) -> int |
     """Return :func:`fallback_step` as the step that commands take."""
     outer_step = fallback_step(directory, max_step)
     return None if outer_step is None else stored_scale(directory).step(outer_step)
+
+
+def named_checkpoints(directory: RunDirectory) -> dict[int, tuple[int, Path]]:
+    """Return the global step and the path of the checkpoint that commands take for each step of the recipe.
+
+    Of several at one step, that is the latest with all fragments, or else the latest. Advice must name no other.
+    """
+    scale = stored_scale(directory)
+    named: dict[int, tuple[int, Path]] = {}
+    for outer_step, path in sorted(all_checkpoints(directory).items()):
+        step = scale.step(outer_step)
+        if step not in named or has_all_fragments(path) or not has_all_fragments(named[step][1]):
+            named[step] = outer_step, path
+    return named
 
 
 def stored_scale(directory: RunDirectory) -> StepScale:

@@ -64,7 +64,7 @@ from hf_diloco.storage.global_model.state import GlobalState, SavedFragment
 from hf_diloco.storage.journal import journal_entry, replay_journal
 from hf_diloco.storage.migrations.runs import with_digests, with_last_rollback
 from hf_diloco.storage.migrations.scores import with_stand_ins
-from hf_diloco.storage.rollback import all_checkpoints, named_fallback, stored_scale
+from hf_diloco.storage.rollback import all_checkpoints, named_checkpoints, named_fallback, stored_scale
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.run_totals import DampingTotals, FormatCounts, Workload
@@ -392,14 +392,14 @@ def keep_for_rollback(directory: RunDirectory, outer_step: int, config: SyncerCo
 
 
 def run_at_step(directory: RunDirectory, step: int, digest: str | None = None) -> SavedRun:
-    """Load the latest checkpoint at a step of the recipe, or the one whose weights have ``digest``.
+    """Load the checkpoint that a step of the recipe names, or the one whose weights have ``digest``.
 
     Raises:
         ConfigError: There is no such checkpoint.
         DiLoCoError: It is damaged.
     """
-    scale = stored_scale(directory)
     if digest is not None:
+        scale = stored_scale(directory)
         for one in stored_in(directory):
             if (scale.step(one.outer_step), one.weights.digest) == (step, digest):
                 return SavedRun.from_checkpoint(load_checkpoint(one.path))
@@ -407,7 +407,7 @@ def run_at_step(directory: RunDirectory, step: int, digest: str | None = None) -
             f"{directory.path} has no checkpoint for step {step} with the weights {digest}. "
             "`hf-diloco status` names the best models that the run has now."
         )
-    paths = {scale.step(outer_step): path for outer_step, path in sorted(all_checkpoints(directory).items())}
+    paths = {name: path for name, (_, path) in named_checkpoints(directory).items()}
     if step not in paths:
         available = f"Available steps: {', '.join(map(str, sorted(paths)))}" if paths else "It is empty"
         raise ConfigError(f"{directory.checkpoints} has no checkpoint for step {step}. {available}.")

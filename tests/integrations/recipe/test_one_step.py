@@ -7,6 +7,7 @@ from transformers import TrainerCallback
 
 from hf_diloco.cli.commands.export import export
 from hf_diloco.errors import LearnerRefusedError
+from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.syncer.monitoring.formatting import evaluation_line, steps
 
 pytestmark = pytest.mark.fast
@@ -45,16 +46,16 @@ def test_trainer_evaluates_and_saves_at_the_steps_of_the_recipe(run, batch_size,
 
 def test_status_and_commands_count_the_steps_of_the_recipe(run, tmp_path, capsys):
     first = run(recipe_learners=2, eval_every=12)
-    first.train(first.trainer(0, max_steps=20))
-    status = first.directory.load_status()
-    assert (steps(status), status.outer_step) == ("step 20 of 20", pytest.approx(40, abs=1))
+    first.train(trainer := first.trainer(0, max_steps=20))
+    status, final = first.directory.load_status(), latest_run(first.directory)
+    assert (steps(status), final.step, trainer.state.global_step) == ("step 20 of 20", 20, 40)
     assert min(status.step_scale.step(outer_step) for outer_step, _ in status.evaluations) >= 12 - 3
     assert int(evaluation_line(status).rpartition("at step ")[2]) <= 22
 
     export(first.directory.path, tmp_path / "exported", checkpoint=20)
     assert "at step 20 " in capsys.readouterr().out
     again = run(recipe_learners=2, go_back_to=20)
-    assert again.syncer._resumption.saved.facts.outer_step == status.outer_step
+    assert again.syncer._resumption.saved.digests == final.digests
 
 
 @pytest.mark.parametrize("length", [{"max_steps": 20}, {"max_steps": -1, "num_train_epochs": 1}], ids=str)

@@ -21,7 +21,7 @@ def export(
     out: Annotated[Path, typer.Argument(metavar="OUT", help="Directory to write the model to.")],
     checkpoint: Annotated[
         int | None,
-        typer.Option(metavar="STEP", min=0, help="Global step of a checkpoint. Default: the newest merged model."),
+        typer.Option(metavar="STEP", min=0, help="Step of a checkpoint. Default: the newest merged model."),
     ] = None,
     force: Annotated[bool, typer.Option("--force", help="Replace an earlier export in OUT.")] = False,
     weights: Weights = None,

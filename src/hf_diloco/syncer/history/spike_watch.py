@@ -11,7 +11,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.protocol.syncer.faults.loss_spikes import Datasets, RecoveryDetector, Spike, SpikeDetector
-from hf_diloco.storage.rollback import Rollback, all_checkpoints, fallback_step, last_rollback
+from hf_diloco.storage.rollback import Rollback, fallback_step, last_rollback, named_checkpoints
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import Facts
 from hf_diloco.storage.spike_checkpoint import SpikeRecord, give_way_on_full_disk, read_spikes, write_spikes
@@ -72,7 +72,8 @@ class SpikeWatch:
         """Take the latest loss and the dataset of each connected learner after a merge."""
         lasting = [one for one in self._lasting if not one.recovery.add(losses, datasets)]
         if len(lasting) < len(self._lasting):
-            logger.info("[syncer · step %d] The training loss has recovered from a spike.", outer_step)
+            step = self._scale().step(outer_step)
+            logger.info("[syncer · step %d] The training loss has recovered from a spike.", step)
             self._follow(lasting)
         if spike := self.detector.add(outer_step, losses, datasets):
             self._num_spikes += 1
@@ -119,7 +120,7 @@ class SpikeWatch:
         # A mirror can only store a checkpoint that has the fragments of all syncer shards.
         if self._config.mirror and (step := fallback_step(self._directory, max_step)):
             return step
-        steps = [step for step in all_checkpoints(self._directory) if step <= spike.last_usual_step]
+        steps = [step for step, _ in named_checkpoints(self._directory).values() if step <= spike.last_usual_step]
         # After a restore, the only checkpoint may be later than `max_step`.
         return max((step for step in steps if step <= max_step), default=min(steps, default=None))
 
