@@ -61,6 +61,18 @@ def test_wrapped_muon_is_scaled_and_an_l2_penalty_is_not(build, used):
     assert wrapper.step() == used
 
 
+def test_muon_may_name_its_decay_wd():
+    class Muon(torch.optim.Optimizer):
+        def step(self):
+            return self.param_groups[0]["wd"]
+
+    optimizer = Muon([torch.ones(2, 2)], {"wd": 0.1, "adamw_betas": (0.9, 0.95)})
+    scale_weight_decay(optimizer, 0.5)
+    assert optimizer.step() == 0.05
+    assert optimizer.param_groups[0]["wd"] == 0.1
+    assert "weight_decay" not in optimizer.param_groups[0]
+
+
 @pytest.mark.parametrize(
     ("build", "expected"),
     [

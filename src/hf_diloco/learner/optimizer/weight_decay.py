@@ -27,12 +27,13 @@ def scale_weight_decay(optimizer: Any, factor: float | Callable[[], float]) -> C
     def restore() -> None:
         while scaled:
             group, decay = scaled.pop()
-            group["weight_decay"] = decay
+            group[_decay_key(group)] = decay
 
     def scale() -> None:
         for group in _decoupled_groups(optimizer):
-            scaled.append((group, group["weight_decay"]))
-            group["weight_decay"] = group["weight_decay"] * (factor() if callable(factor) else factor)
+            key = _decay_key(group)
+            scaled.append((group, group[key]))
+            group[key] = group[key] * (factor() if callable(factor) else factor)
 
     if factor == 1 or not _decoupled_groups(optimizer):
         return restore
@@ -104,4 +105,8 @@ def _decoupled_groups(optimizer: Any) -> list[dict[str, Any]]:
 
 def _decaying_groups(optimizer: Any) -> list[dict[str, Any]]:
     groups = getattr(optimizer, "param_groups", ())
-    return [group for group in groups if group.get("weight_decay") and group.get("decoupled_weight_decay", True)]
+    return [group for group in groups if group.get(_decay_key(group)) and group.get("decoupled_weight_decay", True)]
+
+
+def _decay_key(group: dict[str, Any]) -> str:
+    return "weight_decay" if "weight_decay" in group else "wd"  # as in the Muon of Moonlight
