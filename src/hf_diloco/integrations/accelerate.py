@@ -11,11 +11,12 @@ from typing import Any
 import torch
 from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
-from accelerate.utils import DistributedType
+from accelerate.utils import DistributedType, extract_model_from_parallel
 from torch import nn
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.partition.datasets import num_shards_of
+from hf_diloco.data.tokens import UncopiedHook
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.length import given_length
@@ -25,6 +26,7 @@ from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
 from hf_diloco.integrations.shared.distribution import wants_distribution
 from hf_diloco.integrations.shared.membership import check_token
 from hf_diloco.integrations.shared.overrides import Hooks
+from hf_diloco.integrations.shared.saving.missed_training import MissedTraining
 from hf_diloco.integrations.shared.schedules import num_steps, warn_if_stuck
 from hf_diloco.integrations.shared.setup.arguments import check_loop, epochs_of, plugin_of, updates_of
 from hf_diloco.integrations.shared.setup.learner_id import become_learner
@@ -138,6 +140,7 @@ class DiLoCo:
         self._session: LoopSession | None = None  # the current or most recent `with` block's session
         self._loaded: dict[str, int] = {}  # checkpoint state for the next `with` block
         self._cleanup = Hooks()
+        self._missed_training: MissedTraining | None = None  # until the first block has ended its training
         with private_names():
             self._register()
         if not plugin.syncer:
@@ -159,8 +162,12 @@ class DiLoCo:
         if not self._plugin.syncer:
             return self
         setup = self._setup
+        # In a later block, a copy of the weights has followed the steps of the earlier ones.
+        missed = self._missed_training = MissedTraining(setup.model) if self._session is None else None
         with private_names():
             session = LoopSession(setup, self._loaded)
+        if missed is not None:
+            missed.record_join(session.member.num_missed_steps)
         with Hooks() as cleanup:
             cleanup.callback(session.close)
             warn_if_stuck(setup.scheduler, stacklevel=3)
@@ -204,6 +211,8 @@ class DiLoCo:
             session.data.check_reads()
         continues = session.step(loss)
         session.after_micro_batch()
+        if not continues:
+            self._check_later_saves(session)
         return continues
 
     @uncompiled
@@ -221,6 +230,7 @@ class DiLoCo:
         with self._cleanup:
             if error is None and self._session is not None and self._session.is_open:
                 self._session.finish()
+                self._check_later_saves(self._session)
             elif self._session is not None:
                 self._session.close(error)
 
@@ -285,6 +295,15 @@ class DiLoCo:
         if self._session and self._session.data:
             self._session.data.mark_trained()
         return backward(self._session.scaled(loss) if self._session else loss, **kwargs)
+
+    def _check_later_saves(self, session: LoopSession) -> None:
+        """Make the model refuse its state dict while it holds an average that lacks the steps before a restart."""
+        missed, self._missed_training = self._missed_training, None
+        if missed is None or not session.member.num_missed_steps:
+            return
+        missed.record_end(session.member.learner.global_step)
+        model = extract_model_from_parallel(self._setup.model, keep_torch_compile=False)
+        model.register_state_dict_pre_hook(UncopiedHook(lambda *_: missed.check(None)))
 
     def _check_scheduler(self) -> None:
         """Warn if ``scheduler.step()`` was not called after the first optimizer step."""

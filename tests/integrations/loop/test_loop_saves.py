@@ -1,6 +1,7 @@
 """Tests for the checkpoints and saved models of attached loops, in directories of their own and in shared ones."""
 
 import contextlib
+import copy
 import itertools
 import json
 import os
@@ -15,6 +16,7 @@ from accelerate.utils import ProjectConfiguration
 from support.children import DEADLINE_SECONDS
 from test_attached_loop import PER_EPOCH, SIZE, Script, accelerator, assert_rejected, epochs  # noqa: F401
 
+from hf_diloco import DiLoCo, DiLoCoPlugin
 from hf_diloco.errors import ConfigError, LearnerRefusedError, UnsupportedError
 from hf_diloco.integrations.loop import after_run, attached
 from hf_diloco.integrations.loop.state_directories import STATE_FILE
@@ -286,6 +288,31 @@ def test_restarted_loop_cannot_save_an_average_that_lacks_the_missed_steps(run, 
         torch.save({"model": average}, tmp_path / "average.pt")
     torch.save(script.model.state_dict(), tmp_path / "model.pt")
     assert [path.name for path in tmp_path.glob("*.pt")] == ["model.pt"]
+
+
+@pytest.mark.parametrize("follows_restart", [False, True])
+def test_explicit_loop_saves_only_an_average_that_follows_its_restart(run, accelerator, tmp_path, follows_restart):  # noqa: F811
+    def train_with_average(run, num_epochs):
+        script = Script(accelerator(), lambda optimizer: torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 30))
+        objects = script.accelerator, script.model, script.optimizer, script.scheduler
+        options = {"plugin": DiLoCoPlugin(syncer="explicit:1", learner_id=0), "link": lambda: run.hub.connect(0)}
+        run.thread.start()
+        first_values = None if follows_restart else copy.deepcopy(script.model.state_dict())
+        with DiLoCo(*objects, dataloader=script.loader, num_epochs=num_epochs, **options) as diloco:
+            for batch in (batch for _ in range(num_epochs) for batch in script.loader):
+                script.train_on(batch)
+                diloco.step()
+                first_values = first_values or copy.deepcopy(script.model.state_dict())
+        run.thread.join(DEADLINE_SECONDS)
+        torch.save(script.model.state_dict(), tmp_path / "model.pt")
+        for name, parameter in script.model.named_parameters():
+            parameter.data.lerp_(first_values[name], 0.5)
+        script.accelerator.save_model(script.model, tmp_path / f"average-{num_epochs}")
+
+    train_with_average(run(), 3)
+    with contextlib.nullcontext() if follows_restart else pytest.raises(UnsupportedError, match="first training step"):
+        train_with_average(run(may_extend=True), 4)
+    assert (tmp_path / "average-4" / "model.safetensors").exists() == follows_restart
 
 
 @pytest.mark.parametrize("reason", [None, "nothing saved", "fast steps", "another run", "own directory"])
