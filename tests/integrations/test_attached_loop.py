@@ -505,7 +505,8 @@ def test_early_stopping_merges_remaining_steps_and_warns(run, accelerator, capsy
             break
     script.accelerator.end_training()
     run.thread.join(DEADLINE_SECONDS)
-    assert "holds this learner's local parameters" in capsys.readouterr().err
+    assert "stopped training before the end of the run" in capsys.readouterr().err
+    assert_holds_global(run, script.model)
     assert coverage(run)[0][0] == 4 * BATCH_SIZE
 
 

@@ -332,7 +332,7 @@ class AttachedLoop:
         if training is not None and training.is_open:
             if training.has_stepped:
                 training.leave(permanently=True)  # e.g. after early stopping, to load the best checkpoint
-                training.contract.after_load()
+                training.contract.has_loaded = True
             elif training.member.learner.global_step:  # the run did not start from this model
                 self._reset()
             else:
@@ -368,15 +368,15 @@ class AttachedLoop:
     @uncompiled
     def _end_training(self, end_training: Callable[[], None]) -> None:
         if sys.exc_info()[0] is None:
-            self.leave(permanently=True)
+            self.leave(permanently=True, loads_global=True)
         elif self.training is not None:
             self.training.session.close(sys.exc_info()[1])
         end_training()
 
-    def leave(self, *, permanently: bool) -> None:
+    def leave(self, *, permanently: bool, loads_global: bool = False) -> None:
         """Send the unmerged steps to the syncer and disconnect. Does nothing if the run has already ended."""
         if self.training is not None and (self.training.num_ranks == 1 or dist.is_initialized()):
-            self.training.leave(permanently=permanently)
+            self.training.leave(permanently=permanently, loads_global=loads_global)
             end_reports(self.training.member)
             if permanently:
                 self.training.contract.check_end(self.training.num_updates)

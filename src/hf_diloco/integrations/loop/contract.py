@@ -39,6 +39,7 @@ class Contract:
         is_inferred: Whether the length of the run was taken from the scheduler.
         starts_with_run: Whether the script's first pass is the first epoch of a run by epochs.
         may_end_after: The script's epochs if its scheduler counts batches, or None if that reading is ruled out.
+        has_loaded: Whether the script has loaded a checkpoint after training, so that it may not train again.
         is_broken: Whether the loop was stopped because of a rule.
     """
 
@@ -67,13 +68,13 @@ class Contract:
         self._num_groups = len(setup.optimizer.param_groups)
         self._num_passes = 0  # that trained
         self._last_pass = 0
-        self._has_loaded = self.is_broken = False
+        self.has_loaded = self.is_broken = False
 
     def check_step(self, pass_number: int, reading: list[Any]) -> None:
         """Check an optimizer step before it is taken. ``reading`` holds the dataloaders that are being read."""
         self._num_passes += pass_number != self._last_pass
         self._last_pass = pass_number
-        if self._has_loaded:
+        if self.has_loaded:
             self._reject(
                 "the loop trains after accelerator.load_state replaced the global parameters. Load a checkpoint "
                 "before the first loop over the training dataloader or after the last. To go back in a run, resume it "
@@ -109,15 +110,20 @@ class Contract:
                 "single learner. Check that the script and the run have the same length."
             )
 
+    def is_shorter_than_run(self, num_updates: int) -> bool:
+        """Return whether a script that ends now has completed a schedule that is too short for the run."""
+        if not (self._scheduled.total_steps and self._schedule.per_step):
+            return False
+        steps = self._in_run_steps(self._scheduled.total_steps)
+        if self._session.member.position.is_by_epochs:
+            return self._num_passes == math.ceil(steps / self._per_epoch) < self.planned_passes
+        return num_updates == steps < self.planned_updates
+
     def check_end(self, num_updates: int) -> None:
         """Check the number of passes and steps of a script that has ended without an error."""
         member = self._session.member
-        steps = self._in_run_steps(self._scheduled.total_steps or 0) if self._schedule.per_step else 0
-        if member.position.is_by_epochs:
-            ends_with_schedule = self._num_passes == math.ceil(steps / self._per_epoch) < self.planned_passes
-        else:
-            ends_with_schedule = num_updates == steps < self.planned_updates
-        if steps and ends_with_schedule and not (member.holds_global or member.stop_requested):
+        if self.is_shorter_than_run(num_updates) and not (member.holds_global or member.stop_requested):
+            steps = self._in_run_steps(self._scheduled.total_steps or 0)
             self._reject(
                 f"the script ended with its schedule of {steps} steps, but the run takes {self.planned_updates}, so "
                 f"its model is not the run's. Start a new run with the length of the script. {SET_LENGTH}"
@@ -138,10 +144,6 @@ class Contract:
             "len(dataloader) was before it. Iterate with `for batch in dataloader`, or catch StopIteration."
             + (" The run has finished, and its model is in RUN_DIR/model." if has_ended else "")
         )
-
-    def after_load(self) -> None:
-        """Record that the script has replaced its parameters after training, so that it may not train again."""
-        self._has_loaded = True
 
     def _reject(self, reason: str) -> NoReturn:
         self.is_broken = True

@@ -211,6 +211,12 @@ class LoopSession:
         self.exit_if_preempted()
         self.member.shutdown.keep_global()
 
+    def stop_early(self) -> None:
+        """Send the unmerged steps and load the global parameters. The other learners may continue."""
+        with saving_on_failure(self.member, self.setup.save_checkpoint):
+            self.member.shutdown.finish(is_early_stop=True)
+        self.exit_if_preempted()
+
     def exit_if_preempted(self) -> None:
         """If a stop was requested, send the unmerged steps, save a checkpoint and exit."""
         if self.member.stop_requested:

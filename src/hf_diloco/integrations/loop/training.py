@@ -134,6 +134,8 @@ class AttachedTraining:
         self._is_at_possible_end = False  # The model has not trained since it loaded the global parameters.
         self._probe = CorrectionProbe(model)
         self._holds_step = self._watches_state_dict = False
+        self._has_own_weights = False  # The script has loaded weights since it last trained, such as its best ones.
+        self._has_stopped_early = False
         self._error: BaseException | None = None  # deferred, because it was raised during generator cleanup
         self._batch: Any = None  # the latest one from the training dataloader
         self._losses: dict[int, torch.Tensor] = {}  # by batch of the current update
@@ -152,6 +154,8 @@ class AttachedTraining:
             vars(one.step)["_wrapped_by_lr_sched"] = True  # otherwise a scheduler warns that step() was replaced
         for handle in model.relay_inputs() if isinstance(model, ModelGroup) else ():
             self._hooks.callback(handle.remove)
+        for module in self._modules:
+            self._hooks.callback(module.register_load_state_dict_post_hook(UncopiedHook(self._after_load)).remove)
         for other in accelerator._dataloaders:
             if other is not dataloader:
                 session.reseed(other)
@@ -196,6 +200,11 @@ class AttachedTraining:
     @property
     def _is_past_plan(self) -> bool:
         return self.num_updates >= self.contract.planned_updates
+
+    @property
+    def _modules(self) -> list[Any]:
+        """The modules on which a script may call ``state_dict`` or ``load_state_dict``."""
+        return [self.model, *self.model.children()]
 
     def owns_step(self, optimizer: Any) -> bool:
         """Return whether a step of ``optimizer`` is part of the synchronized training."""
@@ -291,40 +300,74 @@ class AttachedTraining:
         except BaseException as error:  # Python ignores exceptions raised while a generator is collected
             self._error = error
 
-    def leave(self, *, permanently: bool) -> None:
-        """Send the unmerged steps and disconnect, unless the run has ended."""
+    def leave(self, *, permanently: bool, loads_global: bool = False) -> None:
+        """Send the unmerged steps and disconnect, unless the run has ended.
+
+        With ``loads_global``, a script that has stopped early continues with the global model.
+        """
         self.end_batch()
         if not self.is_open:
             return
         with closing(self.session):
-            self.member.shutdown.leave(
-                "the script stopped training", permanently=permanently, is_early_stop=permanently
-            )
+            if loads_global and self._may_load_global():
+                self.session.stop_early()
+                self.outputs.guard.has_stopped_with_global = True
+                self._missed_training.record_end(self.member.learner.global_step)
+            else:
+                self.member.shutdown.leave(
+                    "the script stopped training", permanently=permanently, is_early_stop=permanently
+                )
         if self._is_at_possible_end:
             remedy = f"To plan the run for that length, pass --epochs {self.contract.may_end_after} next time."
             say(f"the script has ended with the global model after epoch {self.contract.may_end_after}. {remedy}")
             return
-        self.outputs.guard.training_stopped()
         if self.contract.is_broken:  # the user has been given another remedy
             return
+        self._has_stopped_early = True
         say(
-            "the script stopped training before the end of the run, so what it saved holds this learner's local "
-            "parameters. The global model goes to `model` in the run directory. If this was not early stopping, give "
-            "the run the same length as the script."
+            "the script stopped training before the end of the run. If this was not early stopping, give the run the "
+            "same length as the script."
         )
 
+    def _may_load_global(self) -> bool:
+        if not self.has_stepped or self._is_at_possible_end or self.contract.is_shorter_than_run(self.num_updates):
+            return False
+        return not any(self.member.data.gather(self._has_own_weights))
+
     def after_script(self) -> None:
-        """Record that the script has ended without an error."""
+        """Record that the script has ended without an error, and fail if its result is not the global model."""
         if self._after_run is not None:
             self._after_run.after_script()
+        if problem := self._describe_local_result():
+            self._reports_save = False
+            reject(problem)
         self.report_missed_save()
+
+    def _describe_local_result(self) -> str | None:
+        """Explain a save of local parameters at an early stop. One from an earlier step was chosen on purpose."""
+        learner, save = self.member.learner, self.outputs.guard.local_save
+        if not (self._has_stopped_early and self._num_trained and isinstance(learner, Leader) and learner.has_peers):
+            return None
+        if save is None or save.num_steps < self._num_trained or self.contract.has_loaded:
+            return None
+        return (
+            f"the script stopped early and saved this learner's local parameters to {save.directory}. Use the global "
+            "model, which goes to RUN_DIR/model. To save it in the script, call accelerator.end_training() after the "
+            "loop, before you load or save any weights, or put the loop inside `with DiLoCo(...)`."
+        )
 
     def report_missed_save(self) -> None:
         """Tell the user, at most once, if a script that is exiting may not have saved the final model."""
-        if self._after_run is None or not self._reports_save:
+        if not self._reports_save:
             return
         self._reports_save = False
-        if self._saved_after:
+        if problem := self._describe_local_result():
+            say(problem)
+        elif self._has_stopped_early:
+            self.outputs.guard.training_stopped()
+        elif self._after_run is None:
+            return
+        elif self._saved_after:
             say(
                 f"the script's last known save was after {self._saved_after} of its {self._num_trained} steps, before "
                 "the final merges. The final model is in RUN_DIR/model."
@@ -406,6 +449,7 @@ class AttachedTraining:
         self.has_stepped = True
         if self._accelerator.sync_gradients:
             self._num_trained += 1
+            self._has_own_weights = False
             may_be_last = self._is_past_plan or (session.data and session.data.is_at_break)
             if may_be_last and session.num_pending == 1 and self._probe.has_found_corrections:
                 self._hold_step()
@@ -418,14 +462,16 @@ class AttachedTraining:
         self._holds_step = True
         if not self._watches_state_dict:  # for saves that `LoopOutputs` does not see
             self._watches_state_dict = True
-            modules: list[Any] = [self.model, *self.model.children()]
-            for module in modules:
+            for module in self._modules:
                 self._hooks.callback(module.register_state_dict_pre_hook(UncopiedHook(self._release_step)).remove)
 
     @uncompiled
     def _release_step(self, *_: object) -> None:
         if self._holds_step and self.is_open:
             self._step()
+
+    def _after_load(self, *_: object) -> None:
+        self._has_own_weights = True
 
     def _mark_trained(self) -> None:
         self._has_trained = True

@@ -15,7 +15,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from torch import nn
 from transformers import FeatureExtractionMixin, PreTrainedModel, PreTrainedTokenizerBase, ProcessorMixin
@@ -31,6 +31,13 @@ _SAVERS = (PreTrainedModel, PreTrainedTokenizerBase, ImageProcessingMixin, Featu
 
 _guards: weakref.WeakKeyDictionary[SaveGuard, None] = weakref.WeakKeyDictionary()  # in order of creation
 _thread = threading.local()
+
+
+class LocalSave(NamedTuple):
+    """A save of one learner's own parameters."""
+
+    directory: Path
+    num_steps: int  # that its process had trained
 
 
 def shares_directory() -> bool:
@@ -63,6 +70,10 @@ class SaveGuard:
         on_saved: A function that is called after each save to ``own``.
         with_copies: Whether to also guard other models of the same classes, such as a moving average.
         check: A function that raises if weights must not be saved. It is given ``None`` for those of ``model``.
+
+    Attributes:
+        local_save: The last staged save, if it held local parameters.
+        has_stopped_with_global: Whether the model holds global parameters, although the run may continue.
     """
 
     def __init__(
@@ -85,7 +96,8 @@ class SaveGuard:
         self._own = own
         self._on_saved = on_saved
         self._check = check
-        self._local_path: Path | None = None  # of the last staged save, if it held local parameters
+        self.local_save: LocalSave | None = None
+        self.has_stopped_with_global = False
         self._has_stopped = False
         for kind in {*_SAVERS, *map(type, self._models)}:
             _override(next(base for base in kind.__mro__ if "save_pretrained" in vars(base)))
@@ -101,29 +113,29 @@ class SaveGuard:
         self._check(None if isinstance(weights, nn.Module) and weights in self._models else weights)
         with unguarded():  # Trainer and wrapper models make nested save_pretrained calls
             if (self._is_writer or on_all_ranks) and not self._owns(directory):
-                with staged(Path(directory), self._learner_id, self._result(), is_writer=self._is_writer) as staging:
+                result = self._result()
+                with staged(Path(directory), self._learner_id, result, is_writer=self._is_writer) as staging:
                     returned = write(str(staging))
-                self.saved_to(Path(directory))
+                is_global = result.is_global or self.has_stopped_with_global
+                self.local_save = None if is_global else LocalSave(Path(directory), result.num_steps)
+                self._report_local_save()
                 return returned
             returned = write(directory)
         self._on_saved()
         return returned
 
-    def saved_to(self, directory: Path) -> None:
-        """Record a save of the model. If it has the local parameters of a stopped learner, tell the launcher."""
-        self._local_path = None if self._result().is_global else directory
-        if self._has_stopped and self._local_path is not None and self._is_writer:
-            lifecycle.report(lifecycle.EventKind.SAVED_LOCAL, str(directory))
-
     def training_stopped(self) -> None:
         """Record that the learner will not train again, so that its last save and all later ones are final."""
         self._has_stopped = True
-        if self._local_path is not None:
-            self.saved_to(self._local_path)
+        self._report_local_save()
 
     def close(self) -> None:
         """Deactivate the guard. This also happens when the guard is garbage collected. Safe to call more than once."""
         _guards.pop(self, None)
+
+    def _report_local_save(self) -> None:
+        if self._has_stopped and self.local_save is not None and self._is_writer:
+            lifecycle.report(lifecycle.EventKind.SAVED_LOCAL, str(self.local_save.directory))
 
     def _covers(self, saver: object) -> bool:
         return isinstance(saver, nn.Module) and (saver in self._models or type(saver) in self._copy_classes)

@@ -1,0 +1,126 @@
+"""Tests that a loop which stops early saves the global model, or fails with a remedy."""
+
+import copy
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from test_attached_loop import NUM_EPOCHS, Script, accelerator, assert_holds_global, assert_rejected
+
+from hf_diloco import DiLoCo, DiLoCoPlugin
+from hf_diloco.errors import DiLoCoWarning
+from hf_diloco.integrations.loop import attached
+from hf_diloco.learner.leader import Leader
+
+__all__ = ["accelerator"]
+
+pytestmark = pytest.mark.fast
+
+REMEDY = "call accelerator.end_training() after the loop"
+
+
+@pytest.fixture
+def peers(monkeypatch):
+    monkeypatch.setattr(Leader, "has_peers", True)
+
+
+def train_epoch(script):
+    for batch in script.loader:
+        script.train_on(batch)
+
+
+def save(script, path):
+    script.accelerator.save_model(script.model, path)
+
+
+def end(script):
+    """End the script as one that hf-diloco has started."""
+    loop = attached.loop_of(script.accelerator)
+    loop.leave(permanently=True)
+    loop.training.after_script()
+
+
+def assert_saved_global(run, script, path):
+    assert_holds_global(run, script.model)
+    torch.testing.assert_close(load_file(path / "model.safetensors"), script.model.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("ends_training", [False, True])
+def test_local_result_fails_after_its_steps_are_merged(run, accelerator, peers, tmp_path, capsys, ends_training):
+    train_epoch(script := Script(accelerator(run := run())))
+    save(script, tmp_path / "out")
+    if ends_training:
+        script.accelerator.end_training()
+    assert_rejected(capsys, lambda: end(script), REMEDY)
+    assert run.num_merged_steps() == len(script.rates)
+
+
+def test_save_after_end_training_holds_the_global_model(run, accelerator, peers, tmp_path):
+    train_epoch(script := Script(accelerator(run := run(outer_lr=0.5))))
+    save(script, tmp_path / "out")
+    script.accelerator.end_training()
+    save(script, tmp_path / "out")
+    end(script)
+    assert_saved_global(run, script, tmp_path / "out")
+
+
+def test_break_inside_an_explicit_block_saves_the_global_model(run, accelerator, peers, tmp_path):
+    script = Script(accelerator())
+    (run := run(outer_lr=0.5)).thread.start()
+    objects = script.accelerator, script.model, script.optimizer, script.scheduler
+    options = {"plugin": DiLoCoPlugin(syncer="explicit:1", learner_id=0), "link": lambda: run.hub.connect(0)}
+    diloco = DiLoCo(*objects, dataloader=script.loader, num_epochs=NUM_EPOCHS, **options)
+
+    def train():
+        with diloco:
+            for batch in script.loader:
+                script.train_on(batch)
+                diloco.step()
+
+    with pytest.warns(DiLoCoWarning, match="ran out of epochs"):
+        train()
+    save(script, tmp_path / "out")
+    assert_saved_global(run, script, tmp_path / "out")
+
+
+def test_learner_that_leaves_before_the_others_may_save(run, accelerator, scripted, monkeypatch, tmp_path):
+    monkeypatch.setattr("hf_diloco.integrations.loop.training.Leader", scripted)
+    monkeypatch.setattr(scripted, "has_peers", True)
+    train_epoch(script := Script(accelerator(run())))
+    script.accelerator.end_training()
+    save(script, tmp_path / "out")
+    end(script)
+    assert scripted.instances[0].calls[:2] == ["join", "stop early"]
+    assert (tmp_path / "out" / "model.safetensors").exists()
+
+
+def test_weights_that_the_script_has_loaded_are_not_silently_replaced(run, accelerator, peers, tmp_path, capsys):
+    train_epoch(script := Script(accelerator(run())))
+    best = copy.deepcopy(script.model.state_dict())
+    train_epoch(script)
+    script.model.load_state_dict(best)
+    script.accelerator.end_training()
+    save(script, tmp_path / "out")
+    assert_rejected(capsys, lambda: end(script), "before you load or save any weights")
+
+
+@pytest.mark.parametrize("choice", ["saved in the loop", "loaded checkpoint"])
+def test_best_model_of_an_earlier_epoch_is_a_valid_result(run, accelerator, peers, tmp_path, choice):
+    train_epoch(script := Script(accelerator(run())))
+    best = copy.deepcopy(script.model.state_dict())
+    script.accelerator.save_state(tmp_path / "best")
+    save(script, tmp_path / "out")
+    train_epoch(script)
+    if choice == "loaded checkpoint":
+        script.accelerator.load_state(tmp_path / "best")
+        save(script, tmp_path / "out")
+    script.accelerator.end_training()
+    end(script)
+    torch.testing.assert_close(load_file(tmp_path / "out" / "model.safetensors"), best, rtol=0, atol=0)
+
+
+def test_only_learner_may_save_at_any_time(run, accelerator, tmp_path, capsys):
+    train_epoch(script := Script(accelerator(run())))
+    save(script, tmp_path / "out")
+    end(script)
+    assert REMEDY not in capsys.readouterr().err
