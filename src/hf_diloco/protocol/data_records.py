@@ -147,15 +147,14 @@ class FileEnd(NamedTuple):
     seconds: float = 0.0  # that reading and preprocessing the whole file took, if measured
 
 
-FaultKind = Literal["lost", "load", "non_finite", "shard", "row"]
+FaultKind = Literal["lost", "load", "non_finite", "shard"]
 
 
 class DataFault(NamedTuple):
     """Positions that were in use when a learner failed, or that would be if it were lost now.
 
     The kinds are: ``lost``, the process ends for any reason; ``load``, loading a batch raised; ``non_finite``, a step
-    made the parameters NaN or infinite; ``shard``, the rest of a file cannot be read; and ``row``, one bad row
-    that no :class:`RowCount` includes.
+    made the parameters NaN or infinite; and ``shard``, the rest of a file cannot be read.
     """
 
     kind: FaultKind

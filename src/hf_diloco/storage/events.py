@@ -449,9 +449,9 @@ def to_line(event: Event) -> dict[str, Any]:
 
 def from_line(line: Line, where: str = "The event tape") -> Event:
     """Parse a line of the tape into an event. Raise ``DiLoCoError``, prefixed with ``where``, if it is invalid."""
-    kind = KINDS.get(str(line.get("kind")))
     try:
         line = migrate_event(line)
+        kind = KINDS.get(str(line.get("kind")))
         return msgspec.convert(line, kind) if kind else msgspec.convert({"seconds": line.get("seconds", 0.0)}, Event)
     except (msgspec.ValidationError, LookupError, TypeError, AttributeError) as error:
         raise DiLoCoError(

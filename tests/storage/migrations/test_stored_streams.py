@@ -8,6 +8,8 @@ from support.stored_runs import unpack
 from hf_diloco.data.leases.bookmark import read_bookmark
 from hf_diloco.data.leases.catalog import digest_of
 from hf_diloco.data.leases.matching import matched
+from hf_diloco.data.leases.quarantine import BadRowsOfFile
+from hf_diloco.protocol.data_records import RowCount
 from hf_diloco.storage import events
 from hf_diloco.storage.migrations.events import migrate_event
 from hf_diloco.storage.run_directory import RunDirectory
@@ -45,3 +47,27 @@ def test_bookmark_on_a_tape_of_release_0_4_gets_its_catalog(tmp_path):
     label = digest_of([spec.shards.family, str(spec.seed), *spec.shards.keys])
     event = events.from_line({**line, "bookmark": f'["{label}",0,[[0,7]],0,0,0]'})
     assert read_bookmark(event.bookmark, spec).num_trained == 7
+
+
+@pytest.mark.parametrize("release", ["aed0e0f", "15607a8"])
+def test_rows_that_release_0_4_skipped_are_counted(tmp_path, release):
+    saved, _ = stored_stream(release, tmp_path)
+    path = saved.checkpoint.path / "checkpoint.json"
+    index = json.loads(path.read_text())
+    ((name, stored),) = index["meta"]["facts"]["data"]["datasets"].items()
+    faults = [["row", [[at, at + 1]], ["a.jsonl"], "TypeError", 1, False] for at in (3, 9)]
+    rows = [[name, fault, [learner_id]] for learner_id, fault in enumerate(faults)]
+    batch = [name, ["load", [[20, 22]], [], "KeyError", 2, True], [0]]
+    stored["quarantine"]["skipped"] = [rows[0], batch, rows[1]]
+    path.write_text(json.dumps(index))
+
+    data = latest_run(RunDirectory(path.parents[2], create=False)).facts.data.datasets[name]
+    assert [item.fault.kind for item in data.quarantine.skipped] == ["load"]
+    assert data.quarantine.rows.files == {
+        "a.jsonl": BadRowsOfFile(RowCount(3, 1, 1, "a.jsonl", "TypeError"), 2, [0, 1])
+    }
+    assert data.coverage(None, None).num_skipped == 2
+    assert data.quarantine.rows.num_forgiven == 2
+
+    assert type(events.from_line({"kind": "quarantined", "item": rows[0]})) is events.Event
+    assert events.from_line({"kind": "quarantined", "item": batch}).item == data.quarantine.skipped[0]

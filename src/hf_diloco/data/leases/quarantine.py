@@ -69,7 +69,7 @@ class BadRows:
 
 
 class Skipped(NamedTuple):
-    """A batch, a row or the rest of a file that is not trained on."""
+    """A batch or the rest of a file that is not trained on."""
 
     dataset: str
     fault: DataFault
@@ -77,14 +77,14 @@ class Skipped(NamedTuple):
 
     @property
     def is_batch(self) -> bool:
-        return self.fault.kind not in ("shard", "row")
+        return not self.fault.is_shard
 
     def __str__(self) -> str:
         fault = self.fault
         names = ", ".join([*fault.names[:_NUM_NAMED], *["..."] * (len(fault.names) > _NUM_NAMED)])
         what = f"a batch of {size_of(fault.spans):,} ({names})"
         if not self.is_batch:
-            what = f"{'the rest' if fault.is_shard else 'a row'} of {names} at example {self._offset:,}"
+            what = f"the rest of {names} at example {self._offset:,}"
         return f"{what}, on which learners {list(self.learner_ids)} failed: {fault.error or _NO_ERROR}"
 
     def to_line(self) -> dict[str, object]:
@@ -92,7 +92,7 @@ class Skipped(NamedTuple):
         fault = self.fault
         what: dict[str, object] = {"kind": "batch", "examples": fault.names}
         if not self.is_batch:
-            what = {"kind": "file" if fault.is_shard else "row", "file": "".join(fault.names), "offset": self._offset}
+            what = {"kind": "file", "file": "".join(fault.names), "offset": self._offset}
         return {**what, "error": fault.error or _NO_ERROR, "dataset": self.dataset, "learner_ids": self.learner_ids}
 
     @property
@@ -131,10 +131,6 @@ class Quarantine:
     unreadable: SpanSet = field(default_factory=SpanSet)  # the positions that were closed when files were skipped
     retried: list[Skipped] = field(default_factory=list)
     is_retry_due: bool = False  # the syncer has restarted, and no learner has joined since
-
-    @property
-    def num_lost_rows(self) -> int:
-        return self.rows.num_bad + sum(item.fault.kind == "row" for item in self.skipped)
 
     @property
     def num_lost_files(self) -> int:

@@ -47,8 +47,7 @@ def skip(data: DatasetState, item: Skipped) -> None:
         quarantine.unreadable.add(data.trained.missing(fault.spans))
     quarantine.skipped.append(item)
     quarantine.suspects = [suspect for suspect in quarantine.suspects if not is_skipped(data, suspect.fault)]
-    if fault.kind != "row":  # A row has no position.
-        data.close(fault.spans, is_empty=fault.is_shard)
+    data.close(fault.spans, is_empty=fault.is_shard)
 
 
 def retry_files(data: DatasetState) -> None:

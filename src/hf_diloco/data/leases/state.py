@@ -125,7 +125,7 @@ class DatasetState:
             num_trained=self.num_trained // copies,
             num_repeated=self.num_repeated // copies,
             num_unread=num_unread and -(-num_unread // copies),
-            num_skipped=-(-self.num_skipped // copies) + self.quarantine.num_lost_rows,
+            num_skipped=-(-self.num_skipped // copies) + self.quarantine.rows.num_bad,
             num_skipped_files=self.quarantine.num_lost_files,
             is_known=self.is_consistent,
             unit=self.spec.unit,

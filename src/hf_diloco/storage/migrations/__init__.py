@@ -7,6 +7,7 @@
 | ``events`` | The lines of the event tape | ``storage/events.py`` |
 | ``arithmetic`` | Nothing, but names the release that replays an old tape | ``tools/simulate/recording.py`` |
 | ``recipe`` | A run without a recipe | ``checkpoints`` |
+| ``bad_rows`` | Rows that were skipped one by one | ``checkpoints``, ``events`` |
 | ``runs``, ``scores`` | What needs the other files of a run | ``storage/saved_run.py`` |
 | ``streams``, ``file_keys`` | The keys of a stream's files, which need a learner's data | Both sides, at a join |
 | ``frozen_digests`` | The digest of the base model, which needs a learner's model | Both sides, at a join |

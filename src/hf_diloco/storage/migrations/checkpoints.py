@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from hf_diloco.storage.migrations.bad_rows import count_skipped_rows
 from hf_diloco.storage.migrations.chain import FIRST_FORMAT, Record, Step, migrate
 from hf_diloco.storage.migrations.recipe import add_recipe, set_recipe_learners, store_batch_of_recipe
 from hf_diloco.storage.migrations.scores import scores_in
@@ -110,6 +111,7 @@ STEPS = (
     Step(9, _name_datasets_of_losses),
     Step(12, _join_scores),
     Step(13, convert_file_lists_of_checkpoint),
+    Step(13, count_skipped_rows),
     Step(13, _forget_traits_of_stages),
     Step(13, add_recipe),
 )

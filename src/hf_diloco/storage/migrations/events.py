@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from hf_diloco.storage.migrations.arithmetic import RETIRED_RULES
+from hf_diloco.storage.migrations.bad_rows import set_row_apart
 from hf_diloco.storage.migrations.chain import Record, Step, migrate
 from hf_diloco.storage.migrations.settings import migrate_settings
 from hf_diloco.storage.migrations.streams import convert_file_lists_of_event
@@ -51,5 +52,6 @@ STEPS = {
     "start": (Step(13, _convert_settings),),
     "data_join": (Step(13, _drop_replay_switches), Step(13, convert_file_lists_of_event)),
     "leave": (Step(2, _read_cause_from_reason),),
+    "quarantined": (Step(3, set_row_apart),),
     "training": (Step(5, _shorten_run_key),),
 }
