@@ -18,12 +18,10 @@ from typing import Any, NoReturn, TypeVar
 
 from hf_diloco.core.scalars import plain
 from hf_diloco.core.setting_names import advise_on_name
-from hf_diloco.core.settings import SyncerConfig, annotations_of, require, require_types
+from hf_diloco.core.settings import annotations_of, require, require_types
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.limits import MAX_CONFIG_BYTES, check_limits, read_text
 from hf_diloco.systems import permission_bits
-
-__all__ = ["DiLoCoPlugin", "SyncerConfig", "read_secret_file", "split_address"]
 
 logger = logging.getLogger(__name__)
 

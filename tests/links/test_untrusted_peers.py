@@ -254,7 +254,7 @@ def test_rpc_processes_are_sandboxed(traffic: Traffic, tmp_path: Path) -> None:
 
 
 def test_self_test_detects_an_ineffective_sandbox() -> None:
-    probe = "from hf_diloco.links.torch_rpc import sandbox; sandbox.check_locked(may_connect=False)"
+    probe = "from hf_diloco.links.torch_rpc import sandbox; sandbox.check_locked()"
     tried = subprocess.run([sys.executable, "-c", probe], capture_output=True, text=True)
     assert "NoSandboxError: opening a file was not blocked" in tried.stderr
 

@@ -16,9 +16,9 @@ from hf_diloco.cli.commands.reset import reset
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.storage import tape_parts
 from hf_diloco.storage.mirror import background
-from hf_diloco.storage.mirror.ownership import Owner, owner_path
+from hf_diloco.storage.mirror.ownership import MirrorTakenError, Owner, owner_path
 from hf_diloco.storage.mirror.store import Store, checksum_of
-from hf_diloco.storage.mirror.upload import MirrorTakenError, Uploader
+from hf_diloco.storage.mirror.upload import Uploader
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.storage.status_file import Status

@@ -137,11 +137,6 @@ AccelerateConfig = Annotated[
 ]
 
 
-def max_restarts_option(show_default: str | bool) -> Any:
-    """Return the `--max-restarts` option, whose default depends on the command."""
-    return job_option("max_restarts", show_default=show_default)
-
-
 def script_command(script: str, script_args: list[str] | None, module: bool) -> list[str]:
     """Return the training command as the user typed it."""
     return [*(["-m"] if module else []), script, *(script_args or [])]

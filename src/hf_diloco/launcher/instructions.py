@@ -16,6 +16,7 @@ from hf_diloco.core.masking import masked_command
 from hf_diloco.launcher.commands import shard_arguments
 from hf_diloco.launcher.epochs import epochs_option, stored_epochs
 from hf_diloco.launcher.learner import as_variables
+from hf_diloco.links.port.address_file import advertised_address
 from hf_diloco.links.port.route import join_address
 from hf_diloco.links.port.tls import is_loopback
 from hf_diloco.storage.run_directory import RunDirectory
@@ -86,14 +87,6 @@ def _shard_instructions(
         for index in range(1, num_shards)
     ]
     return "\n  ".join(["\nThis process is syncer shard 0. Start the others:", *commands]) if commands else ""
-
-
-def advertised_address(advertise: str, port: int) -> str:
-    """Convert the `--advertise` value to `host:port`, using `port` if it has none. Raise `ConfigError` if invalid."""
-    has_port = "]:" in advertise or advertise.count(":") == 1
-    address = advertise if has_port else join_address(advertise.strip("[]"), port)
-    split_address(address, name="--advertise", any_port=not has_port)
-    return address
 
 
 def dial_address(address: str, own_host: str | None = None) -> str:

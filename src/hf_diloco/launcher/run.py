@@ -19,7 +19,6 @@ from hf_diloco.launcher.backend import Backend, LaunchPlan
 from hf_diloco.launcher.commands import training_command
 from hf_diloco.launcher.config_file import resolve_defaults, run_settings
 from hf_diloco.launcher.epochs import store_epochs, stored_epochs
-from hf_diloco.launcher.instructions import advertised_address
 from hf_diloco.launcher.job_options import JobOptions
 from hf_diloco.launcher.learner import as_variables, attach_variable
 from hf_diloco.launcher.local import LocalBackend
@@ -28,6 +27,7 @@ from hf_diloco.launcher.reporter import LogReporter, Reporter
 from hf_diloco.launcher.supervisor import Supervisor, new_run_dir
 from hf_diloco.launcher.worker import POLL_SECONDS
 from hf_diloco.limits import check_limits
+from hf_diloco.links.port.address_file import advertised_address
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.history.restore import holds_run, restore_if_empty

@@ -23,13 +23,13 @@ Event = TypeVar("Event", LinkUp, LinkDown, Received)
 
 
 @contextmanager
-def connected_pair(transport: str | None = None) -> Iterator[tuple[NetworkSyncerLinks, NetworkLearnerLink]]:
+def connected_pair() -> Iterator[tuple[NetworkSyncerLinks, NetworkLearnerLink]]:
     """Yield a syncer link and a learner link connected over loopback, and close both on exit."""
     token = secrets.token_hex(32)
-    with closing(NetworkSyncerLinks("127.0.0.1", 0, token, transport=transport)) as syncer:
+    with closing(NetworkSyncerLinks("127.0.0.1", 0, token)) as syncer:
         syncer.open()
         address = split_address(syncer.address)
-        with closing(NetworkLearnerLink(*address, token, 0, "loopback check", transport=transport)) as learner:
+        with closing(NetworkLearnerLink(*address, token, 0, "loopback check")) as learner:
             learner.open()
             wait_for(learner, LinkUp)
             wait_for(syncer, LinkUp)
@@ -48,14 +48,14 @@ def wait_for(end: NetworkSyncerLinks | NetworkLearnerLink, kind: type[Event]) ->
     raise UnsupportedError(cause or f"no response within {_TIMEOUT_SECONDS:g} s")
 
 
-def check_transfer(num_bytes: int, transport: str | None = None) -> str:
+def check_transfer(num_bytes: int) -> str:
     """Send random bytes from a learner to a local syncer and back, and return the name of the transport used.
 
     Raises:
         DiLoCoError, OSError: The transfer failed, or the data was corrupted.
     """
     payload = torch.frombuffer(bytearray(secrets.token_bytes(num_bytes)), dtype=torch.uint8)
-    with connected_pair(transport) as (syncer, learner):
+    with connected_pair() as (syncer, learner):
         learner.send(Notice(text="loopback check"), payload)
         received = wait_for(syncer, Received)
         syncer.send([0], received.message, received.payload)

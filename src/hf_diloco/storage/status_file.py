@@ -325,7 +325,7 @@ class Status(Struct, kw_only=True):
 
     def to_dict(self) -> dict[str, Any]:
         """Return the status as a JSON-serializable dict."""
-        values: dict[str, Any] = msgspec.to_builtins(self, enc_hook=int)  # default settings are a subclass of int
+        values: dict[str, Any] = msgspec.to_builtins(self, enc_hook=int)
         if self.state != "waiting" and self.starts_in_seconds is None:
             del values["starts_in_seconds"]
         return {name: value for name, value in values.items() if value is not None or name not in _OMITTED_IF_NONE}

@@ -37,8 +37,8 @@ from hf_diloco.storage.status_file import as_status, write_status
 from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.distribution import Distribution
-from hf_diloco.syncer.export.model_card import add_evaluation, add_selection, script_facts
-from hf_diloco.syncer.export.model_directory import export_checkpoint, export_model, prepare_export, run_facts
+from hf_diloco.syncer.export.model_card import add_evaluation, add_selection, run_facts, script_facts
+from hf_diloco.syncer.export.model_directory import export_checkpoint, export_model, prepare_export
 from hf_diloco.syncer.guarded_links import GuardedLinks
 from hf_diloco.syncer.history.extension import is_longer, longer_spec, spec_for_new_data
 from hf_diloco.syncer.history.pending_writes import AbandonedWriteError, Write

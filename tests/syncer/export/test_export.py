@@ -16,7 +16,8 @@ from hf_diloco.protocol.messages import Formats
 from hf_diloco.storage import events
 from hf_diloco.storage.run_totals import FormatCounts, Workload
 from hf_diloco.syncer.export import weight_files
-from hf_diloco.syncer.export.model_directory import export_model, run_facts
+from hf_diloco.syncer.export.model_card import run_facts
+from hf_diloco.syncer.export.model_directory import export_model
 
 pytestmark = pytest.mark.fast
 

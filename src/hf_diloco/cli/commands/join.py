@@ -77,7 +77,7 @@ def join(
         int | None, options.job_option("nproc_per_learner", show_default="from the Accelerate config, or 1 per GPU")
     ] = None,
     module: options.Module = False,
-    max_restarts: Annotated[int, options.max_restarts_option(True)] = DEFAULT_MAX_RESTARTS,
+    max_restarts: Annotated[int, options.job_option("max_restarts", show_default=True)] = DEFAULT_MAX_RESTARTS,
     shutdown_seconds: options.ShutdownSeconds = DEFAULT_SHUTDOWN_SECONDS,
     no_attach: options.NoAttach = False,
     state_dir: Annotated[

@@ -31,9 +31,10 @@ from hf_diloco.core.factories import factory_names
 from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.epochs import store_epochs
-from hf_diloco.launcher.instructions import advertised_address, join_instructions, own_command
+from hf_diloco.launcher.instructions import join_instructions, own_command
 from hf_diloco.launcher.job_options import JobOptions, metrics_address
 from hf_diloco.launcher.outcome import RunResult, caveats, cleanup_advice, progress_lines
+from hf_diloco.links.port.address_file import advertised_address
 from hf_diloco.links.port.starting import StartingPort
 from hf_diloco.links.port.tls import is_loopback
 from hf_diloco.processes.silence import is_briefly_busy

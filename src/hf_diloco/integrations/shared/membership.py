@@ -61,7 +61,6 @@ _STEPS_WITHOUT_TOKENS = 10  # in a row
 _HOW_TO_CONTINUE = (
     "To train the rest, start the script as a new learner without its checkpoint, or extend the run if it has ended."
 )
-_IN_SHUTDOWN = ("finish", "leave", "drain", "depart", "keep_global", "abandons_step", "abandons_evaluation")
 
 # A script that neither `launch` nor `join` has started prepares its data between this import and joining.
 if os.environ.get("HF_DILOCO_SYNCER"):

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from hf_diloco.config import split_address
 from hf_diloco.errors import ConfigError, MessageError
+from hf_diloco.links.port.route import join_address
 
 logger = logging.getLogger(__name__)
 
@@ -57,3 +58,11 @@ def at_current_address(host: str, port: int, request: Callable[[str, int], T]) -
 def _warn(url: str, reason: str) -> None:
     """Log once for each file and reason. The URL is left out, because it may be signed."""
     logger.warning("Cannot read the syncer's address from %s: %s", ADDRESS_FILE_VARIABLE, reason)
+
+
+def advertised_address(advertise: str, port: int) -> str:
+    """Convert the `--advertise` value to `host:port`, using `port` if it has none. Raise `ConfigError` if invalid."""
+    has_port = "]:" in advertise or advertise.count(":") == 1
+    address = advertise if has_port else join_address(advertise.strip("[]"), port)
+    split_address(address, name="--advertise", any_port=not has_port)
+    return address

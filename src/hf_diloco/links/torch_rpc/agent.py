@@ -83,7 +83,7 @@ def self_test(*, sandboxed: bool) -> None:
             raise UnsupportedError("the test payload was corrupted")
         if sandboxed:
             sandbox.lock(may_connect=False)
-            sandbox.check_locked(may_connect=False)
+            sandbox.check_locked()
             if wire.call(to_self, "echo", torch.ones(1), timeout_seconds=10).wait() != 1:
                 raise sandbox.NoSandboxError("RPC needs a system call that the sandbox blocks")
         foreign = pickle.dumps((os.getpid, ()))

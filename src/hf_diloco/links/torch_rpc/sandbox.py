@@ -109,7 +109,7 @@ def limit_memory() -> None:
     resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
 
 
-def check_locked(*, may_connect: bool) -> None:
+def check_locked() -> None:
     """Raise `NoSandboxError` if the sandbox allows a forbidden operation. Run this in a throwaway process."""
     attempts: dict[str, Callable[[], object]] = {
         "opening a file": lambda: os.open("/dev/null", os.O_RDONLY),
@@ -117,9 +117,8 @@ def check_locked(*, may_connect: bool) -> None:
         "forking": lambda: os.fork() or os._exit(0),
         "signalling": lambda: os.kill(os.getppid(), 0),
         "removing a file": lambda: os.unlink("/nonexistent/file"),
+        "making a socket": socket.socket,
     }
-    if not may_connect:
-        attempts["making a socket"] = socket.socket
     for what, attempt in attempts.items():
         try:
             attempt()

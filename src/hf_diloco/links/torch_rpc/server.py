@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hmac
-import logging
 import os
 import socket
 import threading
@@ -31,8 +30,6 @@ from hf_diloco.links.host.loop import Loop, tick_seconds
 from hf_diloco.links.port.stream import stall_seconds
 from hf_diloco.links.torch_rpc import sandbox, wire
 from hf_diloco.links.torch_rpc.agent import Agent
-
-logger = logging.getLogger(__name__)
 
 _MAX_POLL_BYTES = 4 << 20
 _MAX_TRANSFERS = 2 * DISTANT_WINDOW  # in flight at once

@@ -15,19 +15,17 @@ import msgspec
 
 from hf_diloco.config import split_address
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.links.port.route import join_address
+from hf_diloco.links.port.address_file import advertised_address
 from hf_diloco.storage import tape_parts
 from hf_diloco.storage.evaluated import stored_weights
 from hf_diloco.storage.files import checksum_of, link_or_copy, link_tree
 from hf_diloco.storage.mirror.final_model import inherit_model, upload_model
-from hf_diloco.storage.mirror.ownership import MirrorTakenError, Owner, own_position, register_owner
+from hf_diloco.storage.mirror.ownership import Owner, own_position, register_owner
 from hf_diloco.storage.mirror.store import Manifest, Position, Store
 from hf_diloco.storage.rollback import has_all_fragments
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import RUN_FORMAT
 from hf_diloco.storage.spike_checkpoint import read_spikes, write_spikes
-
-__all__ = ["MirrorTakenError", "Uploader"]
 
 logger = logging.getLogger(__name__)
 
@@ -216,6 +214,4 @@ def _file_keys(manifests: dict[Position, Manifest]) -> set[str]:
 def _advertised_address(directory: RunDirectory) -> str | None:
     if not directory.advertised.exists() or (listening := directory.read_address()) is None:
         return None
-    advertised = directory.advertised.read_text(encoding="utf-8").strip()
-    has_port = "]:" in advertised or advertised.count(":") == 1
-    return advertised if has_port else join_address(advertised.strip("[]"), split_address(listening)[1])
+    return advertised_address(directory.advertised.read_text(encoding="utf-8").strip(), split_address(listening)[1])

@@ -24,8 +24,6 @@ from hf_diloco.syncer.status.accounting import Account
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["export_model", "model_card", "run_facts"]
-
 logger = logging.getLogger(__name__)
 
 _WEIGHT_ENDINGS = (".safetensors", ".safetensors.index.json", ".bin", ".bin.index.json", ".pt", ".pth", ".pkl")

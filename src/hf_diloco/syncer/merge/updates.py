@@ -35,35 +35,6 @@ class _Collected:
     bytes_received: int = 0
 
 
-def participant(
-    learner_id: int,
-    update: ms.Update,
-    *,
-    tokens_trained: int,
-    loss: float | None,
-    weight: float,
-    norm: float,
-    learning_rate: float | None = None,
-) -> events.Participant:
-    """Build the event tape record of one learner's contribution to a merge."""
-    return events.Participant(
-        learner_id=learner_id,
-        update_id=update.update_id,
-        steps=update.steps,
-        tokens=update.tokens,
-        examples=update.examples,
-        at_step=update.at_step,
-        anchor=update.anchor,
-        tokens_trained=tokens_trained,
-        loss=loss,
-        learning_rate=learning_rate,
-        weight=weight,
-        norm=norm,
-        diverged_at=update.diverged_at,
-        wire_format=format_of(update.wire_format),
-    )
-
-
 def round_event(
     action: MergeRound, report: sm.Merged, participants: list[events.Participant], bytes_received: int
 ) -> events.Round:
@@ -120,8 +91,8 @@ class Updates:
         ledger: Ledger,
         sync_every: int,
         outer_step: Callable[[], int],
-        send_remote: Callable[[int, sm.MergeCommand], None] | None = None,
-        is_paused: Callable[[], bool] = lambda: False,
+        send_remote: Callable[[int, sm.MergeCommand], None],
+        is_paused: Callable[[], bool],
     ) -> None:
         self._state = state
         self._links = links
@@ -148,8 +119,8 @@ class Updates:
     def classify(
         self,
         arrived: sm.UpdateArrived,
-        decide: Callable[[int, ms.Update, Verdict | None], Verdict | None] = lambda _, __, found: found,
-        dataset: str = "",
+        decide: Callable[[int, ms.Update, Verdict | None], Verdict | None],
+        dataset: str,
     ) -> tuple[ms.Update, Verdict | None]:
         """Validate an update. If it is rejected, return it with zero steps and tokens, together with the verdict.
 
@@ -211,14 +182,21 @@ class Updates:
         account = self._ledger.account(learner_id)
         trained = max(account.trained_by(message.update_id), message.tokens_trained)
         collected.participants.append(
-            participant(
-                learner_id,
-                message,
+            events.Participant(
+                learner_id=learner_id,
+                update_id=message.update_id,
+                steps=message.steps,
+                tokens=message.tokens,
+                examples=message.examples,
+                at_step=message.at_step,
+                anchor=message.anchor,
                 tokens_trained=trained,
                 loss=account.loss,
+                learning_rate=account.learning_rate,
                 weight=weight,
                 norm=arrived.norm,
-                learning_rate=account.learning_rate,
+                diverged_at=message.diverged_at,
+                wire_format=format_of(message.wire_format),
             )
         )
 
@@ -322,7 +300,6 @@ class Updates:
 
     def _command(self, fragment_index: int, command: sm.MergeCommand) -> None:
         if fragment_index in self._state.remote:
-            assert self._send_remote is not None
             self._send_remote(fragment_index, command)
         else:
             self.owner.handle(command)

@@ -159,7 +159,6 @@ class Timeline:
     training_loss: float | None = None  # the last one, from the status
     saved_model_loss: float | None = None  # likewise
     better_model: BetterModel | None = None  # likewise
-    syncer_seconds: float | None = None  # the uptime of the last syncer process, from the status
     _overwrites: bool = False  # the run has on_arrival="overwrite"
     stopped_seconds: float = 0.0
     run_seconds: float | None = None  # until the model was written, from the status
@@ -228,7 +227,6 @@ class Timeline:
         self.scale = status.step_scale
         if status.recipe_total_steps:
             self.recipe_position = status.recipe_step or 0, status.recipe_total_steps
-        self.syncer_seconds = status.seconds
         self.run_seconds = status.run_seconds
         self.stopped_seconds = status.stopped_seconds
         # A report may be shared, so it does not quote the arguments of the script.

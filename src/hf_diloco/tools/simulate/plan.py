@@ -526,9 +526,9 @@ class Needs:
         mbit = min(site.learner_mbit, site.syncer_mbit, site.connection_mbit)
         return self.join * (4 if is_bf16 else 8) / (mbit * 1e6)
 
-    def seconds_to_first_merge(self, site: Site, *, is_bf16: bool = False) -> float:
+    def seconds_to_first_merge(self, site: Site) -> float:
         """Estimate the time until the first merge, including the initial model upload, one step and a round trip."""
-        upload = self.initial_upload_seconds(site, is_bf16=is_bf16)
+        upload = self.initial_upload_seconds(site, is_bf16=False)
         merge = site.seconds(self.uploads / self._num_fragments) + site.downstream.seconds(self.traffic(1))
         return upload + site.step_seconds + merge + 2 * site.round_trip_seconds
 

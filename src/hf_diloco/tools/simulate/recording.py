@@ -177,12 +177,6 @@ class Recording:
             held = {index: arrival.version for index, arrival in process.last_arrivals.items()}
             process.has_final_parameters = self.is_complete and self._newest.items() <= held.items()
 
-    @property
-    def merges(self) -> list[Merge]:
-        """All merges in their original order. This loads them into memory."""
-        merges = (event for timeline in self.timelines for event in timeline if isinstance(event, Merge))
-        return sorted(merges, key=lambda merge: merge.line)
-
     def num_recipients(self, fragment_index: int, version: Version) -> int:
         """Return how many learner processes applied a version of a fragment."""
         return self._recipients[fragment_index].count(*version)

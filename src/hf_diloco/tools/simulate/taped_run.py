@@ -53,12 +53,12 @@ class TokenCounter:
         """Do nothing."""
 
 
-def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int = 0) -> Iterator[int]:
+def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path) -> Iterator[int]:
     """Simulate a whole run, write its tape to ``path`` and yield the global step as it advances.
 
     The simulation takes longer with more steps and learners. After a hardware failure, an elastic learner pauses and
-    then continues with fewer tokens per step, while a non-elastic learner is killed and restarted. The same ``seed``
-    produces the same failures as in :class:`ClusterRun`.
+    then continues with fewer tokens per step, while a non-elastic learner is killed and restarted. The failures are
+    those of :class:`ClusterRun` with its default seed.
 
     Raises:
         ConfigError: ``path`` exists, or the cluster has scavenged (temporary) learners, slowdowns or limited bandwidth.
@@ -101,7 +101,7 @@ def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int
         run.at(since, lambda: stop(learner, seconds, share_of_slices))
 
     run = VirtualRun(config, models, [Speed(step_seconds=one) for one in seconds], record)
-    failures = ClusterRun(cluster, DECOUPLED, config, seed=seed, on_stop=schedule_stop)
+    failures = ClusterRun(cluster, DECOUPLED, config, on_stop=schedule_stop)
     longest_seconds = max(cluster.shrink_seconds, cluster.grow_seconds, cluster.restart_seconds)
     with closing(tape):
         start = events.Start(config=config_to_dict(run.run_spec.config))  # no wall clock, so the tape is reproducible
