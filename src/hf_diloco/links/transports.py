@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-Document = dict[str, Any]  # a message, as `core.message_json` encodes it
+Document = dict[str, Any]  # a message, as `protocol.message_json` encodes it
 Send = Callable[[Document, "Tensor | None"], None]  # queues a message with a copy of its payload
 
 

@@ -269,9 +269,8 @@ class Status(Struct, kw_only=True):
     stalled_because: str | None = None  # the cause and the remedy, in the state "silent"
     waits: list[WaitStatus] = field(default_factory=list)
     wait_notes: list[str] = field(default_factory=list)  # These describe the long waits, with their remedies.
-    unsaved: list[str] = field(
-        default_factory=list
-    )  # These say why the syncer ended without a write, and what is lost.
+    # These say why the syncer ended without a write, and what is lost.
+    unsaved: list[str] = field(default_factory=list)
     automatic_settings: list[str] = field(default_factory=list)  # those that follow the links
     step_seconds: Annotated[float | None, _help("Duration of a step on the learner that sets the pace.")] = None
     merges_damped: Annotated[int, _help("Merges of updates that were trained at a damped learning rate.")] = 0

@@ -81,8 +81,7 @@ def _join(accelerator: Accelerator) -> JointOptimizer:
     if any(callable(getattr(member, "eval", None)) for member in joint.members):
         reject_loop(f"{problem}, but a schedule-free optimizer must be the only one")
     for one in prepared:
-        if (
-            one.scaler is not None
-        ):  # Accelerate then calls the `step` that the inner optimizer had when it was prepared.
+        if one.scaler is not None:
+            # Accelerate then calls the `step` that the inner optimizer had when it was prepared.
             undo_after_errors(one, inner_optimizer(one))
     return joint

@@ -30,8 +30,6 @@ def known_loss(trainer: Trainer) -> Verdict | None:
     """Return whether a trainer's device batch may be divided, or None if its loss has to be measured."""
     if prepares_ahead(trainer):
         return Verdict(divides=False, reason="its trainer prepares several batches at once", is_final=True)
-    if trainer.args.n_gpu > 1:
-        return Verdict(divides=False, reason="DataParallel divides it already", is_final=True)
     kinds = type(trainer).__mro__
     loss_types = getattr(trainer.args, "loss_type", None)
     loss_types = loss_types if isinstance(loss_types, list | tuple) else [loss_types]

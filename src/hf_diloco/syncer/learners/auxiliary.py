@@ -1,4 +1,4 @@
-"""Receives, journals and serves the auxiliary state. The modules `auxiliary_*` of `protocol.syncer` decide on it."""
+"""Receives, journals and serves the auxiliary state. The package `protocol.syncer.auxiliary` decides on it."""
 
 from __future__ import annotations
 
