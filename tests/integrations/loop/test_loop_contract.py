@@ -3,6 +3,7 @@
 import copy
 import functools
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 import torch
@@ -22,6 +23,7 @@ from test_attached_loop import (
 from transformers import get_scheduler, get_wsd_schedule
 
 from hf_diloco import DiLoCoPlugin
+from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.length import Length, inferred_length
 from hf_diloco.integrations.loop.schedule import fixed_phases
@@ -112,6 +114,16 @@ def test_parameters_frozen_for_one_epoch(run, accelerator, capsys, finds_unused)
         assert not torch.equal(script.model[0].weight, before)
     else:
         assert_rejected(capsys, lambda: train(script), "with a learning rate of 0")
+
+
+def test_refused_loop_with_frozen_parameters_reports_the_first_reason(run, accelerator, monkeypatch):
+    script = Script(accelerator(run(), kwargs_handlers=[DistributedDataParallelKwargs(find_unused_parameters=True)]))
+    script.model[0].requires_grad_(False)
+    join = mock.Mock(side_effect=[LearnerRefusedError("another rate"), LearnerRefusedError("another layout")])
+    monkeypatch.setattr(attached, "AttachedTraining", join)
+    with pytest.raises(LearnerRefusedError, match="another rate"):
+        train(script)
+    assert join.call_count == 2
 
 
 def test_new_parameters_are_rejected(run, accelerator, capsys):

@@ -49,6 +49,7 @@ from hf_diloco.integrations.shared.setup.refusals import (
 from hf_diloco.learner.model.parallelism import check_loop_parallelism
 from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.links.base import LearnerLink
+from hf_diloco.storage.migrations.frozen_parameters import join_without_frozen
 
 _ATTRIBUTE = "_hf_diloco_loop"  # set on the accelerator, which keeps the loop alive
 _OVERRIDDEN = ("prepare", "backward", "save_state", "load_state", "free_memory", "end_training", "init_trackers", "log")
@@ -258,10 +259,10 @@ class AttachedLoop:
             try:
                 with trainable(frozen):
                     self.training = start()
-            except LearnerRefusedError:
+            except LearnerRefusedError as refusal:
                 if not frozen:
                     raise
-                self.training = start()  # The run may have begun without the frozen parameters.
+                self.training = join_without_frozen(start, refusal)
         self._checkpoints.protect(self._accelerator, self.training.member)
         atexit.register(self._at_exit)
         return True

@@ -11,6 +11,7 @@
 | ``runs``, ``scores`` | What needs the other files of a run | ``storage/saved_run.py`` |
 | ``streams``, ``file_keys`` | The keys of a stream's files, which need a learner's data | Both sides, at a join |
 | ``frozen_digests`` | The digest of the base model, which needs a learner's model | Both sides, at a join |
+| ``frozen_parameters`` | Nothing, but lets a loop join without its frozen parameters | ``integrations/loop/`` |
 | ``directory`` | The small files of a run directory | Their readers |
 | ``learner_checkpoints`` | Our entries in Trainer's checkpoints | ``integrations/trainer/`` |
 
