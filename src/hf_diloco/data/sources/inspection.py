@@ -44,6 +44,8 @@ from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import DataSpec, Order
 
+__all__ = ["NotDistributableError", "source_of"]
+
 
 def source_of(
     loader: Any,
