@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
-import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -28,6 +26,7 @@ from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.address_file import published_address
 from hf_diloco.links.port.token import with_fingerprint
 from hf_diloco.links.sharded import ShardedLink
+from hf_diloco.processes.terminal import show
 from hf_diloco.protocol import messages as ms
 
 logger = logging.getLogger(__name__)
@@ -287,7 +286,7 @@ def check_healed(exchange: Exchange, parameters: ModelParameters) -> None:
 
 
 def announce_join(plugin: DiLoCoPlugin, link: LearnerLink, num_ranks: int, optimizer_origin: str = "") -> None:
-    """Print that the learner has joined over the network. Most scripts would hide a log record below a warning."""
+    """Say that the learner has joined over the network."""
     if not isinstance(link, ShardedLink) or link.transport is None:
         return
     # A link that falls back from RPC changes its transport from "auto" to "direct".
@@ -297,10 +296,7 @@ def announce_join(plugin: DiLoCoPlugin, link: LearnerLink, num_ranks: int, optim
     )
     if optimizer_origin:
         text += f"\n{optimizer_origin}"
-
-    # A full disk or a closed terminal must not end training.
-    with contextlib.suppress(OSError):
-        print(text, file=sys.stderr, flush=True)
+    show(text)
 
 
 def rpc_link(plugin: DiLoCoPlugin, incarnation: str) -> LearnerLink:

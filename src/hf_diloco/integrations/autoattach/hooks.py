@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import os
-import sys
 import traceback
 import weakref
 from collections.abc import Iterator
@@ -21,6 +20,7 @@ from hf_diloco.integrations.shared.setup.refusals import reject
 from hf_diloco.integrations.trainer.saving.directories import redirect_get_last_checkpoint, use_learner_directory
 from hf_diloco.libraries import private_names
 from hf_diloco.processes.target import ATTACHED, NO_ATTACH
+from hf_diloco.processes.terminal import show
 
 if TYPE_CHECKING:
     from hf_diloco.integrations.loop.attached import AttachedLoop
@@ -101,7 +101,7 @@ class _Hooks:
         DiLoCoCallback().attach(trainer)
         self._has_attached = True
         if trainer.is_world_process_zero():
-            print(f"{ATTACHED} to {type(trainer).__name__}.", file=sys.stderr, flush=True)
+            show(f"{ATTACHED} to {type(trainer).__name__}.")
 
     def patch_accelerator(self, module: Any) -> None:
         """Patch ``Accelerator.__init__`` so that each new accelerator joins the run when it starts training."""

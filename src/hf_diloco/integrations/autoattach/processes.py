@@ -14,6 +14,7 @@ from hf_diloco.integrations.shared.tracker_runs import prepare_trackers
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.output import WARNING_PREFIX
 from hf_diloco.processes.target import NUM_RANKS, Target
+from hf_diloco.processes.terminal import show
 
 
 def begin_rank(target: Target) -> None:
@@ -44,4 +45,4 @@ class _WarningMarker(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         record.msg = f"{WARNING_PREFIX}{record.msg}"
         if logging.lastResort and not logging.getLogger().handlers:  # `logging` uses it only if there is no handler
-            logging.lastResort.handle(record)
+            show(self.format(record))

@@ -15,6 +15,7 @@ from wrapt import register_post_import_hook
 
 from hf_diloco.integrations.shared.setup.joined import has_joined
 from hf_diloco.integrations.shared.setup.rank_store import num_launched_ranks
+from hf_diloco.integrations.shared.setup.refusals import say
 from hf_diloco.links.host import helper
 from hf_diloco.processes.accelerate_launch import become_script
 from hf_diloco.processes.target import RUNNER, Target
@@ -45,7 +46,7 @@ class RankRestart:
         """Replace this process if a missing variable has ended the program before its training."""
         name = str(error.args[0]) if isinstance(error, KeyError) and error.args else ""
         if name in _VARIABLES and name not in self._environment and num_launched_ranks() == 1 and not has_joined():
-            print(f"hf-diloco: the script reads {name}, so it starts again as under torchrun.", file=sys.stderr)
+            say(f"the script reads {name}, so it starts again as under torchrun.")
             helper.end_unused()  # `exec` skips the exit handlers
             os.chdir(self._directory)
             become_script(self._command, _VARIABLES | self._environment)

@@ -10,7 +10,6 @@ import contextlib
 import functools
 import hashlib
 import os
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,6 +18,7 @@ from typing import Any
 from wrapt import register_post_import_hook
 
 from hf_diloco.integrations.shared.setup import joined
+from hf_diloco.integrations.shared.setup.refusals import say
 from hf_diloco.systems import fcntl
 
 _HOLDER = "HF_DILOCO_TURN_HOLDER"  # set while the lock is held, so nested blocks and child processes skip it
@@ -75,7 +75,7 @@ def _lock(path: Path) -> Iterator[None]:
             except (BlockingIOError, PermissionError):
                 if not has_reported:
                     has_reported = True
-                    print("hf-diloco: waiting for another learner's main_process_first() block.", file=sys.stderr)
+                    say("waiting for another learner's main_process_first() block.")
                 fcntl.lockf(file, fcntl.LOCK_EX)
             if os.fstat(file.fileno()).st_nlink:  # otherwise the previous holder removed it meanwhile
                 try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -38,6 +37,7 @@ from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.optimizer.joint import members_of
 from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.processes.target import LOOP_ATTACHED
+from hf_diloco.processes.terminal import show
 
 
 class AttachedTraining:
@@ -414,7 +414,7 @@ class AttachedTraining:
         elif self.contract.is_inferred:
             what += ", as its scheduler implies (--epochs or --total-steps overrides this)"
         names = " and ".join(self.model) if isinstance(self.model, ModelGroup) else type(self.model).__name__
-        print(f"{LOOP_ATTACHED} of {names}. The run has {what}.", file=sys.stderr, flush=True)
+        show(f"{LOOP_ATTACHED} of {names}. The run has {what}.")
         if self._position.counts_recipe_steps:
             say(
                 f"this loop takes all of its {self.contract.planned_updates} steps, so more learners save time only by "

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -21,6 +19,7 @@ from hf_diloco.learner.data.feed import DataFeed
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.uncompiled import uncompiled
+from hf_diloco.processes.terminal import show
 from hf_diloco.protocol.schedule import StepSpec
 
 _NUM_MEASURED_LOSSES = 2  # A loop may call `backward` once for each of its losses.
@@ -175,8 +174,7 @@ class BatchDivision:
             text += f" device batch, because {verdict.reason}." + ("" if verdict.is_final else f" {_OVERRIDE}")
         if text not in self._said:
             self._said.add(text)
-            with contextlib.suppress(OSError):  # A full disk or a closed terminal must not end training.
-                print(f"[learner {learner.learner_id}] {text}", file=sys.stderr, flush=True)
+            show(f"[learner {learner.learner_id}] {text}")
 
 
 def _with_data(step: StepSpec, source: Source | None) -> StepSpec:

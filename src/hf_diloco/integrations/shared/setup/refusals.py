@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any, NoReturn
 
 from hf_diloco.integrations.shared.setup import lookahead
 from hf_diloco.processes import lifecycle
+from hf_diloco.processes.output import NOTICE_PREFIX
 from hf_diloco.processes.target import NO_ATTACH, NOT_ATTACHABLE
+from hf_diloco.processes.terminal import show
 
 RECIPE = """\
 Train with Accelerate, one optimizer (with parameter groups for several models) and a prepared dataloader:
@@ -32,7 +33,7 @@ _notices: set[str] = set()
 
 def say(text: str) -> None:
     """Print a message to stderr with the ``hf-diloco:`` prefix, so that the launcher shows it to the user."""
-    print(f"hf-diloco: {text}", file=sys.stderr, flush=True)
+    show(f"{NOTICE_PREFIX}{text}")
 
 
 def say_once(text: str) -> None:
