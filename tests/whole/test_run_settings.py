@@ -1,11 +1,11 @@
-"""Tests for the `linger_seconds`, `local_mix` and `max_open_rounds` settings."""
+"""Tests for the `linger_seconds`, `local_mix`, `max_open_rounds` and `sync_every` settings."""
 
 import threading
 
 import pytest
 import torch
 from in_process_world import World, parameters, train
-from support.children import DEADLINE_SECONDS
+from support.children import DEADLINE_SECONDS, wait_until
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError
@@ -77,3 +77,14 @@ def test_local_mix_requires_overwrite_mode():
 def test_max_open_rounds_limits_concurrent_merges(limit):
     config = SyncerConfig(max_open_rounds=limit)
     assert Flow(config, Rounds(config).members).max_open_rounds() == limit
+
+
+def test_status_shows_the_short_interval_of_the_early_merges(tmp_path):
+    world = World(tmp_path, num_fragments=1)
+
+    def await_short_interval():
+        wait_until(lambda: world.syncer.status()["learners"][0]["sync_every"] <= 12, "a short interval")
+
+    world.start(train, world, 0, steps=13, at={12: await_short_interval})
+    world.join()
+    assert world.syncer.status()["sync_every"] == 24

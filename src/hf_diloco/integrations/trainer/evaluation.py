@@ -118,6 +118,8 @@ class Evaluations:
     def _describe(self, member: Membership, metrics: Mapping[str, Any], prefix: str) -> Score:
         args = self._trainer.args
         score = current_score(member, self._mean_loss(metrics, prefix), is_swapped=self.is_swapped)
+        if score.model != "final" and member.position.shares_steps:
+            score = score._replace(recipe_step=member.position.named_step(self._trainer.state.global_step))
         return with_metric(score, args, metrics.get(f"{prefix}_{metric_name(args)}"))._replace(
             stage=self._stage.name if self._stage else "",
             weights=current_weights(member, is_swapped=self.is_swapped),

@@ -9,11 +9,12 @@ from hf_diloco.protocol.data_records import DataPlan, DataSpec
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Welcome
 from hf_diloco.protocol.pace import Clock
-from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
 
 # The schedule goes back if the lost work exceeds both of these. Otherwise it pauses.
 _MAX_PAUSE_SHARE = 0.02
 _MAX_PAUSE_STEPS = 48
+_TOLERATED_STEPS = 3  # between a script's own count and the run's step
 
 
 class Position:
@@ -126,6 +127,14 @@ class Position:
         if not self.shares_steps:
             return self._clock.global_step
         return round(min(self.share_of_steps, 1) * self._schedule().recipe_steps)
+
+    def named_step(self, own_step: int) -> int:
+        """Return the script's own count while it is close to :attr:`run_step`, because its logs show that count."""
+        if not self.shares_steps:
+            return own_step
+        run_step = self.run_step
+        is_close = abs(own_step - run_step) <= max(_TOLERATED_STEPS, LENGTH_TOLERANCE * run_step)
+        return own_step if is_close else run_step
 
     @property
     def schedule_step(self) -> int:

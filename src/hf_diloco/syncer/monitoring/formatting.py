@@ -85,7 +85,8 @@ def _learner_line(learner: LearnerStatus, status: Status) -> str:
     if row["lr"] != MISSING:
         known.append(f"lr {row['lr']}")
     if row["sends"] != MISSING:
-        known.append(f"sends {word(learner.wire_format)} every {count(learner.sync_every)} steps")
+        interval = "step" if learner.sync_every == 1 else f"{count(learner.sync_every)} steps"
+        known.append(f"sends {word(learner.wire_format)} every {interval}")
     if learner.host_name and len({other.host_name for other in status.learners}) > 1:
         known.append(f"on {word(learner.host_name, 64)}")
     return f"learner {row['learner']}: {', '.join(filter(None, known))}"

@@ -181,7 +181,9 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
             learner.hung = member.is_hung
             upload = run.view.upload_plan(member)
             learner.wire_format = upload.wire_format
-            learner.sync_every = round(upload.interval)
+            # The plan leaves out the frequent merges early in a run and after crashes.
+            interval = min(upload.interval, run.view.effective_sync_every) if upload.is_awaited else upload.interval
+            learner.sync_every = max(round(interval), 1)
             learner.needed_bytes_per_second = run.view.needed_bytes_per_second(member)
             learner.upload_bytes_per_second = _rate(member.upload_meter.seconds_per_byte)
             learner.download_bytes_per_second = _rate(member.download_seconds_per_byte)
