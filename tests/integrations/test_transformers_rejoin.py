@@ -35,6 +35,13 @@ class Dies(TrainerCallback):
             raise RuntimeError("killed")
 
 
+class SavesEveryFourthStep(TrainerCallback):
+    """Counts the learner's own steps. `save_steps` counts the recipe's, which also depend on the other's speed."""
+
+    def on_step_end(self, args, state, control, **kwargs):
+        control.should_save |= args.save_strategy == "steps" and state.global_step % 4 == 0
+
+
 class LeavesWhen(TrainerCallback):
     def __init__(self, event):
         self.event = event
@@ -77,10 +84,10 @@ class RejoinRun(Run):
         self.over = threading.Event()
         self.stepped = threading.Event()
         self.threads = []
-        self.arguments = {"max_steps": STEPS, "save_strategy": "steps", "save_steps": 4, **arguments}
+        self.arguments = {"max_steps": STEPS, "save_strategy": "steps", "save_steps": STEPS, **arguments}
         self.began = AtStart()
         other = self.trainer(0, LeavesWhen(self.over), save_strategy="no")
-        self.first = self.trainer(1, Dies(10))
+        self.first = self.trainer(1, SavesEveryFourthStep(), Dies(10))
         self.again = self.trainer(1, self.began, SignalsStep(self.stepped), LeavesWhen(self.over))
         self.began.adapter = adapter(self.again)
         self.thread.start()
