@@ -268,9 +268,8 @@ def test_data_is_distributed_after_trl_packing(run, is_stream, no_spare_data):
     run.train(*trainers)
     tokens = reads(*trainers)
     assert set(tokens.values()) == {1}
-    ((num_trained, num_repeated, num_unread),) = coverage(run)
-    assert (num_trained, num_repeated) == (len(tokens) / 3, 0)
-    assert is_stream or (num_trained, num_unread) == (20, 0)
+    assert coverage(run) == [(len(tokens) / 3, 0, None) if is_stream else (20, 0, 0)]
+    assert is_stream or len(tokens) == 60
 
 
 class Loop:
