@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import warnings
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any
@@ -17,7 +16,7 @@ from torch import nn
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.partition.datasets import num_shards_of
 from hf_diloco.data.tokens import UncopiedHook
-from hf_diloco.errors import DiLoCoError, DiLoCoWarning, UnsupportedError
+from hf_diloco.errors import DiLoCoError, UnsupportedError
 from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.length import given_length
 from hf_diloco.integrations.loop.loaders import Batches, OwnBatches, find_original, intercept, set_pass_length
@@ -178,7 +177,9 @@ class DiLoCo:
             self._cleanup = cleanup.pop_all()
         self._session = session
         self._loaded = {}
-        self._began_at = num_steps(setup.scheduler)
+        # Accelerate may stop stepping a restored scheduler that has counted the run's corrections as steps.
+        self._watches_scheduler = num_steps(setup.scheduler) == 0
+        self._scheduler_step: int | None = None  # after the first update, until the second
         return self
 
     def step(self, loss: float | torch.Tensor | None = None) -> bool:
@@ -192,6 +193,7 @@ class DiLoCo:
 
         Raises:
             DiLoCoError: It was called before the ``with`` block.
+            UnsupportedError: The script does not step the scheduler with the optimizer.
         """
         session = self._session
         if session is None:
@@ -205,11 +207,15 @@ class DiLoCo:
 
     @uncompiled
     def _step(self, session: LoopSession, loss: float | torch.Tensor | None) -> bool:
-        if session.num_pending and not session.member.has_ended:
+        is_update = session.num_pending > 0 and not session.member.has_ended
+        if is_update:
             self._check_scheduler()
         if session.data is not None and not session.member.has_ended:
             session.data.check_reads()
         continues = session.step(loss)
+        if is_update:
+            self._scheduler_step = num_steps(self._setup.scheduler) if self._watches_scheduler else None
+            self._watches_scheduler = False
         session.after_micro_batch()
         if not continues:
             self._check_later_saves(session)
@@ -306,14 +312,10 @@ class DiLoCo:
         model.register_state_dict_pre_hook(UncopiedHook(lambda *_: missed.check(None)))
 
     def _check_scheduler(self) -> None:
-        """Warn if ``scheduler.step()`` was not called after the first optimizer step."""
-        began_at = self._began_at
-        self._began_at = None
-        if began_at is not None and num_steps(self._setup.scheduler) == began_at:
-            warnings.warn(
-                "The scheduler did not step with the first update. Call scheduler.step() once per optimizer step, "
-                "before diloco.step(), so that the learning rate follows the run. Do not pass a per-epoch scheduler "
-                "to DiLoCo(...).",
-                DiLoCoWarning,
-                stacklevel=5,
+        """Raise an error if the script has not stepped the scheduler between its first two updates."""
+        if self._scheduler_step is not None and num_steps(self._setup.scheduler) == self._scheduler_step:
+            raise UnsupportedError(
+                "The scheduler given to DiLoCo(...) does not step with the optimizer, but the run would advance it "
+                "after every update. Call scheduler.step() once per optimizer step, before diloco.step(). If it steps "
+                "once per epoch, do not pass it to DiLoCo(...)."
             )

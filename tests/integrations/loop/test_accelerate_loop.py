@@ -451,16 +451,41 @@ def test_diloco_is_disabled_without_syncer_address(caplog, tmp_path):
     loop.accelerator.load_state(str(tmp_path / "saved"))
 
 
-def test_warns_if_scheduler_has_not_stepped(start):
-    run = start(total_steps=3)
-    loop = Loop(run)
+def test_scheduler_that_steps_per_epoch_is_refused_and_trains_without_being_passed(start):
+    def train(run, *, passes_scheduler):
+        loop = Loop()
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(loop.optimizer.optimizer, gamma=0.5)
+        loop.optimizer.param_groups[0]["lr"] = 1e-3
+        objects = loop.accelerator, loop.model, loop.optimizer, scheduler if passes_scheduler else None
+        with DiLoCo(*objects, plugin=plugin(0), distribute_data=False, link=lambda: run.hub.connect(0)) as diloco:
+            for batch in loop.micro_batches():
+                loop.accelerator.backward(loop.model(**batch).loss)
+                loop.optimizer.step()
+                loop.optimizer.zero_grad()
+                if not diloco.step():
+                    break
+        return loop
+
+    with pytest.raises(UnsupportedError, match="If it steps once per epoch, do not pass it"):
+        train(start("refused", total_steps=4), passes_scheduler=True)
+    loop = train(run := start(total_steps=4), passes_scheduler=False)
+    assert run.has_ended()
+    assert loop.holds(run.model())
+    assert loop.optimizer.param_groups[0]["lr"] == 1e-3
+
+
+def test_scheduler_may_step_after_the_call_of_step(start):
+    loop = Loop(run := start(total_steps=4))
     with loop.diloco as diloco:
-        loop.accelerator.backward(loop.model(**next(iter(loop.loader))).loss)
-        loop.optimizer.step()
-        loop.optimizer.zero_grad()
-        with pytest.warns(DiLoCoWarning, match="did not step with the first update"):
-            diloco.step()
-        diloco.leave()
+        for batch in loop.micro_batches():
+            loop.accelerator.backward(loop.model(**batch).loss)
+            loop.optimizer.step()
+            loop.optimizer.zero_grad()
+            if not diloco.step():
+                break
+            loop.scheduler.step()
+    assert run.has_ended()
+    assert loop.holds(run.model())
 
 
 def test_model_in_eval_mode_is_merged(start):
