@@ -351,7 +351,7 @@ class AttachedTraining:
         if save is None or save.num_steps < self._num_trained or self.contract.has_loaded:
             return None
         return (
-            f"the script stopped early and saved this learner's local parameters to {save.directory}. Use the global "
+            f"the script stopped early and saved this learner's local parameters in {save.directory}. Use the global "
             "model, which goes to RUN_DIR/model. To save it in the script, call accelerator.end_training() after the "
             "loop, before you load or save any weights, or put the loop inside `with DiLoCo(...)`."
         )
