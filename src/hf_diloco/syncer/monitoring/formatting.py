@@ -8,9 +8,8 @@ import os
 import re
 import statistics
 import textwrap
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
 from rich.filesize import decimal
 
@@ -283,11 +282,6 @@ def start_gate(status: StatusLike) -> str:
     if status.starts_in_seconds is not None:
         parts.append(f"starting anyway in {status.starts_in_seconds:.0f} s")
     return f" for learners ({', '.join(parts)})"
-
-
-def learners(status: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the list of per-learner entries from a JSON status."""
-    return list(status.get("learners", []))
 
 
 def learner_state(learner: LearnerStatus, status: Status) -> str:
