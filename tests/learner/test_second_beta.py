@@ -6,11 +6,14 @@ import pytest
 import torch
 from support.quantized_adam import AdamW8bit
 
-from hf_diloco.learner.optimizer.second_beta import NUM_RESCALED_STEPS
+from hf_diloco.learner.optimizer.second_beta import num_rescaled_steps
 from hf_diloco.learner.optimizer.step_scaling import StepScaling
 from hf_diloco.protocol.schedule import Schedule
 
 pytestmark = pytest.mark.fast
+
+RAISED_FOR_EIGHT = 0.95 ** (1 / 8)
+NUM_RESCALED_STEPS = num_rescaled_steps(RAISED_FOR_EIGHT)
 
 
 class Lion(torch.optim.Adam):
@@ -33,7 +36,15 @@ def train(kind, betas, schedule=None, **options):
 
 @pytest.mark.parametrize(
     ("beta", "num_learners", "expected"),
-    [(0.95, 1, 0.95), (0.95, 4, 0.95**0.25), (0.95, 16, 0.99), (0.989, 2, 0.99), (0.991, 2, 0.991), (0.999, 4, 0.999)],
+    [
+        (0.95, 1, 0.95),
+        (0.95, 4, 0.95**0.25),
+        (0.95, 16, 0.95**0.0625),
+        (0.95, 64, 0.999),
+        (0.9985, 2, 0.999),
+        (0.999, 4, 0.999),
+        (0.9995, 2, 0.9995),
+    ],
 )
 @pytest.mark.parametrize("options", [{}, {"fused": True}, {"amsgrad": True}])
 def test_second_beta_is_raised_only_during_a_step_and_up_to_a_limit(beta, num_learners, expected, options):
@@ -131,8 +142,8 @@ def test_steps_of_bitsandbytes_keep_their_length(name):
     assert learner.step_lengths(*CHANGING_FLEET) == pytest.approx([1] * 75, rel=1e-2)
 
 
-def test_steps_keep_their_length_when_the_rescaling_ends():
-    lengths = ConstantGradients().step_lengths(*[8] * (NUM_RESCALED_STEPS + 1), 1)
+def test_steps_keep_their_length_when_the_rescaling_ends_or_a_larger_fleet_needs_it_again():
+    lengths = ConstantGradients().step_lengths(*[8] * (NUM_RESCALED_STEPS + 1), 1, 64, 64, 8, 1)
     assert lengths == pytest.approx([1] * len(lengths), rel=1e-3)
 
 
@@ -142,7 +153,7 @@ def test_rounding_of_16_bit_state_does_not_accumulate():
         learner.optimizer.param_groups[0]["betas"] = 0.9, beta
         return learner.step_lengths(*[num_learners] * 100)[-1]
 
-    assert last_lengths(8, 0.95) == pytest.approx(last_lengths(1, 0.99), rel=0.03)
+    assert last_lengths(8, 0.95) == pytest.approx(last_lengths(1, RAISED_FOR_EIGHT), rel=0.03)
 
 
 @pytest.mark.parametrize("num_learners", [1, 2, 8])
@@ -178,7 +189,7 @@ def test_state_that_cannot_be_rescaled_waits_for_the_end_of_the_bias_correction(
     scaling.schedule = Schedule(memory_factor=8)
     for _ in range(NUM_RESCALED_STEPS + 2):
         optimizer.step()
-    assert betas == [0.95] * (NUM_RESCALED_STEPS + 1) + [0.99]  # The hook misses the first step.
+    assert betas == [0.95] * (NUM_RESCALED_STEPS + 1) + [RAISED_FOR_EIGHT]  # The hook misses the first step.
 
 
 @pytest.mark.parametrize(("num_restored", "num_rescaled"), [(NUM_RESCALED_STEPS - 3, 3), (50_000, 0)])

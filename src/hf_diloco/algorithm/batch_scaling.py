@@ -31,8 +31,7 @@ from typing import NamedTuple
 # The square root assumes that noise dominates the gradient, which ends as the batch grows. A recipe at its best rate
 # tolerates twice that rate on 16 learners, but diverges at four times.
 MAX_SCALED_GROWTH = 4.0
-# A memory of 100 steps still follows a sudden rise of the gradients. A script that has a higher β₂ keeps it.
-MAX_RAISED_BETA = 0.99
+MAX_RAISED_BETA = 0.999  # This is Adam's default. A script that has a higher β₂ keeps it.
 # Measured speeds vary by about this much, which is no reason to give up steps of a constant size.
 _WHOLE_PARTS_TOLERANCE = 0.1
 

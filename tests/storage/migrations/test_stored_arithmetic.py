@@ -46,7 +46,7 @@ def test_retired_rule_is_replaced_without_the_settings_that_the_user_gave():
     assert config_from_stored(migrate_settings(stored)) == SyncerConfig(outer_boost=0.5)
 
 
-@pytest.mark.parametrize("release", RELEASES[:-1])
+@pytest.mark.parametrize("release", RELEASES)
 def test_tape_is_readable_but_its_replay_names_the_release_that_has_its_arithmetic(release, tmp_path):
     tape = list(read_events(RunDirectory(unpack(release, "finished", tmp_path), create=False).tape))
     assert any(isinstance(event, events.Round) for event in tape)
@@ -54,14 +54,11 @@ def test_tape_is_readable_but_its_replay_names_the_release_that_has_its_arithmet
         Recording(tape)
 
 
-def test_tape_of_the_last_release_can_be_replayed_unless_it_has_a_retired_rule(tmp_path):
+def test_tape_keeps_the_name_of_a_retired_rule(tmp_path):
     path = RunDirectory(unpack("15607a8", "finished", tmp_path), create=False).tape
-    lines = [json.loads(line) for line in path.read_text().splitlines()]
-    assert Recording(lines).is_complete
-    lines[0]["config"]["merge"] = "balanced"
-    assert events.from_line(lines[0]).config["merge"] == "balanced"
-    with pytest.raises(UnsupportedError, match=r"Replay it with hf-diloco 0\.14\.0"):
-        Recording(lines)
+    start = json.loads(path.read_text().splitlines()[0])
+    start["config"]["merge"] = "balanced"
+    assert events.from_line(start).config["merge"] == "balanced"
 
 
 def test_tape_of_a_newer_arithmetic_asks_for_an_upgrade():
@@ -70,7 +67,7 @@ def test_tape_of_a_newer_arithmetic_asks_for_an_upgrade():
 
 
 def test_every_earlier_arithmetic_has_a_release():
-    assert LAST_RELEASES.keys() == set(range(ARITHMETIC_VERSION))
+    assert LAST_RELEASES.keys() == set(range(1, ARITHMETIC_VERSION))
 
 
 def test_every_field_of_a_data_plan_survives_the_tape():

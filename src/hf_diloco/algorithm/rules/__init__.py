@@ -17,7 +17,7 @@ from hf_diloco.core.factories import is_factory_name
 from hf_diloco.core.settings import SyncerConfig
 
 # The event tape records this number, and a replay refuses any other. Raise it when a release changes the bits of a run.
-ARITHMETIC_VERSION = 5
+ARITHMETIC_VERSION = 6
 
 RULES: dict[str, type[Rule]] = {
     "rms": default.DefaultRule,

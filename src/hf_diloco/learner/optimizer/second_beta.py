@@ -9,6 +9,7 @@ a step with a raised value β, it is multiplied by
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from typing import Any, NamedTuple
 
@@ -19,10 +20,15 @@ from hf_diloco.learner.model.adam_state import group_states, second_moment_scale
 from hf_diloco.learner.optimizer.momentum import is_scalable
 from hf_diloco.learner.optimizer.weight_decay import parts_of
 
-NUM_RESCALED_STEPS = 1000  # The factor is then within 0.005 % of 1.
+_NEGLIGIBLE_BIAS = 1e-3  # The rescaling ends once β^t is below this.
 
 # This attribute of the optimizer counts the steps on the host, because Adam may keep its own count on the device.
 _NUM_STEPS = "_hf_diloco_num_rescaled_steps"
+
+
+def num_rescaled_steps(raised: float) -> int:
+    """Return for how many steps the bias correction of a raised β₂ matters."""
+    return math.ceil(math.log(_NEGLIGIBLE_BIAS, raised)) if raised > 0 else 0
 
 
 def restart_rescaling(optimizer: Any) -> None:
@@ -72,11 +78,12 @@ class RaisedBeta:
         setattr(self._optimizer, _NUM_STEPS, num_steps + 1)
         if memory_factor == 1 or not self._is_scalable:
             return
-        is_rescaled = num_steps < NUM_RESCALED_STEPS
-        for group in self._optimizer.param_groups:
-            if _has_low_beta(group) and (not is_rescaled or self._can_rescale(group)):
-                beta = group["betas"][1]
-                change = _Change(group, beta, raised_beta(beta, memory_factor), is_rescaled)
+        for group in filter(_has_low_beta, self._optimizer.param_groups):
+            beta = group["betas"][1]
+            raised = raised_beta(beta, memory_factor)
+            is_rescaled = num_steps < num_rescaled_steps(raised)
+            if not is_rescaled or self._can_rescale(group):
+                change = _Change(group, beta, raised, is_rescaled)
                 self._rescale(change, torch._foreach_mul_)
                 self._changes.append(change)
                 _set_second_beta(group, change.raised)

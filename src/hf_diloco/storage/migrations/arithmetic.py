@@ -6,8 +6,8 @@ from hf_diloco.algorithm.rules import ARITHMETIC_VERSION
 from hf_diloco.errors import UnsupportedError
 
 RETIRED_RULES = ("auto", "orthogonal", "balanced")
-# For each earlier value of `ARITHMETIC_VERSION`, the last release that has it. 0 stands for the retired rules.
-LAST_RELEASES = dict.fromkeys(range(5), "0.14.0")
+# For each earlier value of `ARITHMETIC_VERSION`, the last release that has it.
+LAST_RELEASES = dict.fromkeys(range(1, 6), "0.14.0")
 
 
 def require_current_arithmetic(version: int) -> None:

@@ -26,7 +26,6 @@ def _convert_settings(start: Record) -> None:
     start.update(config=migrate_settings(stored), arithmetic_version=stored.get("revision", 1))
     if stored.get("merge") in RETIRED_RULES:
         start["config"]["merge"] = stored["merge"]
-        start["arithmetic_version"] = 0
 
 
 def _drop_replay_switches(data_join: Record) -> None:
