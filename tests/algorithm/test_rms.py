@@ -130,6 +130,15 @@ def test_damped_step_makes_up_for_the_rate(arithmetic, rate_factor, gain):
     torch.testing.assert_close(step, torch.cat([gain * rate_factor * unit[:-128], unit[-128:]]), rtol=1e-4, atol=0)
 
 
+@pytest.mark.parametrize(("rate_factor", "gain"), [(1, 0.6**-1.25), (0.707, 0.6**-1.25), (0.5, 0.5**-1.25)])
+def test_run_from_scratch_is_whitened_even_at_its_own_rate(arithmetic, rate_factor, gain):
+    layout = FragmentLayout.build({"matrix": (32, 128), "norm": (128,)}, 1)
+    unit = torch.cat([torch.eye(32, 128).flatten(), torch.ones(128)])
+    damping = Damping(rate_factor, 32, is_from_scratch=True)
+    step = outer_step(arithmetic, layout, unit / 0.085, rate_factor * unit, damping=damping)
+    torch.testing.assert_close(step, torch.cat([gain * rate_factor * unit[:-128], unit[-128:]]), rtol=1e-4, atol=0)
+
+
 @pytest.mark.parametrize(("size", "boost"), [(0.085, 1), (0.14, 0.81906), (0.16, 0.5 ** (1 / 3))])
 def test_noisy_damped_step_is_shortened(arithmetic, size, boost):
     layout, value = FragmentLayout.build({"bias": (8,)}, 1), torch.ones(8)

@@ -102,7 +102,7 @@ def test_plan_knows_in_which_cells_the_syncer_has_time_to_damp(load):
         needs = Needs({"all": (10**9,)}, job.config, job.num_machines, site=site)
         # Some recipes need no damping, so a fleet has the time for it if any of its recipes was damped.
         fleet = job.num_machines, job.step_seconds, job.links, job.num_syncer_cores, job.config.damping
-        planned[fleet] = needs.may_damp and needs.whitening(cpu, site.step_seconds) is not None
+        planned[fleet] = needs.may_whiten and needs.whitening(cpu, site.step_seconds) is not None
         found[fleet] = found.get(fleet, False) or any(record.measures.damped_share for record in records)
     assert planned == found
     assert [found[4, 3, "fast", num_cores, "auto"] for num_cores in (2, 1)] == [True, False]

@@ -59,10 +59,11 @@ class Cell:
         return Combined(parallel, self.run.lr)
 
 
+AHEAD = Target("change", -0.02)
 CLOSE = Target("change", 0.005)
 EIGHT = Target("change", 0.01)
-HOME = MUON = Target("change", 0.015)
-MANY = Target("change", 0.02)
+HOME = MUON = SIXTEEN = Target("change", 0.015)
+MANY = SHORT = Target("change", 0.02)
 HEAD = Target("change", 0.03)
 PROGRESS = Target("progress", 1.15, 0.9)
 FULL_RATE_PROGRESS = Target("progress", float("inf"), 0.9)
@@ -72,13 +73,13 @@ _RECIPE = Recipe("scaled", BEST_RATE, num_steps=600, batch_size=64)
 _LONG_RECIPE = Recipe("scaled", round(3e-4 * WIDTH_SCALE, 4), num_steps=10_000, batch_size=16)
 _WIDE = Recipe("width_128", 0.002, num_steps=900, batch_size=16)
 _CHARACTER_RATE = 0.004  # This is the best one for the task "adamw". For "muon", it is twice as high.
+_EXAMPLE_RATE, _EXAMPLE_SIZE = 0.001, 870_000
 _SPOT = {"links": "regions", "failures": Failures(mean_up_seconds=1800, away_seconds=120)}
 # Runs of one machine, with a tenth of the steps, chose the rates of these two and the first one's warm-up.
 _LARGER = Recipe("bpe", 0.002, num_steps=1650, batch_size=24, family="Larger Llama", warmup_share=0.4)
 _SECOND = Recipe("code", 0.008, num_steps=1200, batch_size=16, family="Larger GPT-NeoX")
 # This trains 1.52 M parameters once on 30.7 M tokens.
 _PYTHIA = Recipe("pythia", 0.001, num_steps=7500, batch_size=128)
-_PYTHIA_WITH_FLEET_BETA = replace(_PYTHIA, beta2=round(raised_beta(TASKS["pythia"].beta2, 4), 4))
 # The number of steps limits the loss of this recipe.
 _SHORT = Recipe("adamw", 0.015, num_steps=240, batch_size=12, family="Tiny OPT", warmup_share=0, reads_chains=True)
 
@@ -95,9 +96,20 @@ def _at(factor: float, **changes: Any) -> Recipe:
     return replace(_RECIPE, lr=round(factor * BEST_RATE, 6), **changes)
 
 
+def _with_fleet_beta(recipe: Recipe, num_machines: int) -> Recipe:
+    """Return a control that has the β₂ of a fleet, which also helps one machine."""
+    return replace(recipe, beta2=round(raised_beta(TASKS[recipe.task].beta2, num_machines), 4))
+
+
 def _combined(task: str, lr: float, num_learners: int = 4, **settings: Any) -> Combined:
     settings = {"num_fragments": NUM_FRAGMENTS} | settings
     return Combined(Setup(task, num_learners, settings, step_seconds=(STEP_SECONDS,) * num_learners), lr)
+
+
+def _example(task: str, lr: float) -> Cell:
+    """Return two learners that each add their batch, with a model that stands for its own size."""
+    setup = Setup(task, 2, {"num_fragments": NUM_FRAGMENTS}, num_parameters=_EXAMPLE_SIZE)
+    return Cell(Combined(setup, lr), CLOSE)
 
 
 def _delayed(num_learners: int = 4, **changes: Any) -> Combined:
@@ -129,6 +141,7 @@ def _full_size(recipe: Recipe, target: Target, accumulation: int = 8, **fleet: A
     return Cell(_job(recipe, accumulation=accumulation, num_fragments="auto", **fleet), target, has_curve=True)
 
 
+_RARE_TOKENS = _at(1 / 6, task="scaled_rare", batch_size=32)
 _SHORT_STEPS = _job(_at(1 / 3), step_seconds=3, num_fragments=12)
 _WIDE_EIGHT = _job(_WIDE, 8, step_seconds=6, num_fragments=12)
 
@@ -138,15 +151,16 @@ RULE = {
     "twice": Cell(_job(_at(2)), CLOSE),
     "best": Cell(_job(_at(1)), CLOSE),
     "third": Cell(_job(_at(1 / 3)), CLOSE),
-    "eighth": Cell(_job(_at(1 / 8)), CLOSE),
+    "eighth": Cell(_job(_at(1 / 8)), AHEAD),
     "eighth-2": Cell(_job(_at(1 / 8), 2), CLOSE),
-    "third-16": Cell(_job(_at(1 / 3), 16), MANY),
+    "third-16": Cell(_job(_at(1 / 3), 16), SIXTEEN),
     "best-home": Cell(_job(_at(1), links="home"), HOME),
     "eighth-home": Cell(_job(_at(1 / 8), links="home"), HOME),
     "third-short-steps": Cell(_SHORT_STEPS, CLOSE),
     "third-muon": Cell(_job(_at(1 / 3, task="scaled_muon")), MUON),
     # A learner sees most tokens less than once within the 20 steps that a β₂ of 0.95 remembers.
-    "rare-tokens": Cell(_job(_at(1 / 6, task="scaled_rare", batch_size=32)), CLOSE),
+    "rare-tokens": Cell(_job(_RARE_TOKENS), AHEAD),
+    "rare-tokens-16": Cell(_job(_RARE_TOKENS, 16), SIXTEEN, other_baseline=_with_fleet_beta(_RARE_TOKENS, 16)),
     "large-batch": Cell(_job(_at(1 / 3, batch_size=192)), CLOSE),
     "spot": Cell(_job(_at(1 / 3, batch_size=16, num_steps=1500), **_SPOT), CLOSE),
     "long": Cell(_job(_LONG_RECIPE, num_fragments=4), CLOSE),
@@ -156,6 +170,10 @@ RULE = {
     "chars-eighth-16": Cell(_combined("adamw", _CHARACTER_RATE / 8, 16, sync_every=24), MANY),
     "chars-best-16": Cell(_combined("adamw", _CHARACTER_RATE, 16, sync_every=24), MANY),
     "chars-best-muon": Cell(_combined("muon", 2 * _CHARACTER_RATE), MUON),
+    "example": _example("example", _EXAMPLE_RATE),
+    "example-thrice": _example("example", 3 * _EXAMPLE_RATE),
+    "example-700": _example("example_700", _EXAMPLE_RATE),
+    "example-700-thrice": _example("example_700", 3 * _EXAMPLE_RATE),
     # Post-training, where a low rate is a tenth of the best one
     "sft-best": Cell(_combined("sft", 0.008), FULL_RATE_PROGRESS),
     "sft-low": Cell(_combined("sft", 0.0008), PROGRESS),
@@ -168,7 +186,8 @@ RULE = {
 GROUPS = {
     "rule": RULE,
     "pythia": {
-        "pythia-control": Cell(_PYTHIA_WITH_FLEET_BETA, other_baseline=_PYTHIA, has_curve=True),
+        "pythia-control": Cell(_with_fleet_beta(_PYTHIA, 4), other_baseline=_PYTHIA, has_curve=True),
+        "pythia-control-16": Cell(_with_fleet_beta(_PYTHIA, 16), other_baseline=_PYTHIA, has_curve=True),
         "pythia-spot": _full_size(_PYTHIA, CLOSE, **_SPOT),
         "pythia-home": _full_size(_PYTHIA, HOME, links="home"),
         "pythia-16": _full_size(_PYTHIA, MANY, accumulation=16, num_machines=16),
@@ -187,6 +206,7 @@ GROUPS = {
         "third-4-cores": Cell(replace(_SHORT_STEPS, num_syncer_cores=4)),
         "third-2-cores": Cell(replace(_SHORT_STEPS, num_syncer_cores=2)),
         "third-1-core": Cell(replace(_SHORT_STEPS, num_syncer_cores=1)),
+        "best-1-core": Cell(replace(_SHORT_STEPS, recipe=_at(1), num_syncer_cores=1)),
         "best-undamped": Cell(_job(_at(1), damping="off")),
         "wide-8-undamped": Cell(replace(_WIDE_EIGHT, damping="off")),
     },
@@ -218,7 +238,7 @@ GROUPS = {
     },
     "short": {
         "short-without-accumulation": Cell(_job(_SHORT, 3, accumulation=1)),
-        "short-with-accumulation": Cell(_job(_SHORT, 3)),
+        "short-with-accumulation": Cell(_job(_SHORT, 3), SHORT),
     },
     "post-training": {
         "sft-best-16": Cell(_combined("sft", 0.008, 16), FULL_RATE_PROGRESS),

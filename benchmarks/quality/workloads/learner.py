@@ -78,6 +78,7 @@ class Learner:
 
     def __init__(self, task: Task, data: Iterator[Examples], *, seed: int, lr: float) -> None:
         self.uses_muon = task.muon
+        self.is_untrained = task.post_training is None
         self.num_tokens = 0
         self._task = task
         self._data = data

@@ -41,6 +41,16 @@ _BPE = replace(_ENGLISH, vocab_size=4096, is_tied=True, llama=(2, 32, 96), num_h
 _SCALED = Task(
     num_steps=600, batch_size=16, vocab_size=1024, initial_std=0.02 * WIDTH_SCALE, weight_decay=0.1 / WIDTH_SCALE
 )
+_EXAMPLE = Task(
+    num_steps=200,
+    text="torch",
+    batch_size=16,
+    llama=(4, 128, 384),
+    is_tied=True,
+    warmup_share=0.1,
+    cosine_floor=0.0,
+    num_held_out=1024,
+)
 _TUNING = Task(num_steps=200, num_held_out=512)
 TASKS = {
     # Pre-training on characters
@@ -48,6 +58,9 @@ TASKS = {
     "muon": replace(_ENGLISH, muon=True),
     "base": replace(_ENGLISH, num_steps=3000, batch_size=16),
     "llama-0.1m": Task(text="nn/**/*.py", num_steps=500),
+    # These resemble examples/pretrain_clm.py.
+    "example": _EXAMPLE,
+    "example_700": replace(_EXAMPLE, num_steps=700, warmup_share=20 / 700),
     # Pre-training on BPE tokens
     "scaled": _SCALED,
     "scaled_rare": replace(_SCALED, vocab_size=4096, beta2=0.95),

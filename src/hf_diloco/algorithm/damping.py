@@ -1,4 +1,4 @@
-"""The record of a damped merge, which the protocol creates and a merge rule reads.
+"""The record of a whitened merge, which the protocol creates and a merge rule reads.
 
 rules/default.py has the equations of damping, and protocol/syncer/damping/damper.py decides when it applies.
 """
@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 
 class Damping(NamedTuple):
-    """The choices for a damped merge. The event tape stores them, because they depend on timing."""
+    """The choices for a whitened merge. The event tape stores them, because they depend on timing."""
 
-    rate_factor: float  # This is the mean c of the steps in its updates.
+    rate_factor: float  # This is the mean c of the steps in its updates, or 1 if they were not damped.
     block_rows: int  # Matrices are whitened in blocks of at most this many rows.
+    is_from_scratch: bool = False  # The run began with untrained weights.

@@ -1,4 +1,4 @@
-"""Whitening of damped updates, which lengthens the weak directions of each matrix and shortens the dominant ones.
+"""Whitening of merged updates, which lengthens the weak directions of each matrix and shortens the dominant ones.
 
 Each matrix is split along its shorter side into blocks Y. With the factor c that the merge rule passes,
 

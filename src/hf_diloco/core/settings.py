@@ -161,9 +161,9 @@ class SyncerConfig:
     )
     damping: str = setting(
         None,
-        "auto or off. If updates are large, damping lowers the learners' learning rate, and makes up for it in the "
-        "outer step. It is part of the default merge rule. Any explicit outer_lr, outer_momentum or outer_boost also "
-        "turns it off.",
+        "auto or off. A run from scratch whitens its merges. If updates are large, damping also lowers the learners' "
+        "learning rate, and whitening makes up for that. Both are part of the default merge rule. Any explicit "
+        "outer_lr, outer_momentum or outer_boost also turns them off.",
     )
     wire_format: str = setting(
         None,

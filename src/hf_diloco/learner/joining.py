@@ -20,6 +20,7 @@ from hf_diloco.errors import DiLoCoError, SyncerUnreachableError
 from hf_diloco.learner.base_offer import explain_missing_files, make_offer
 from hf_diloco.learner.exchange import Exchange, as_payload
 from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.origin import Origin
 from hf_diloco.learner.rank import never
 from hf_diloco.learner.ranks.agreement import Ranks
 from hf_diloco.links.base import LearnerLink
@@ -209,6 +210,7 @@ def supply(
     parameters: ModelParameters,
     files: Mapping[str, bytes],
     global_step: int,
+    origin: Origin,
     ranks: Ranks | None = None,
     interrupted: Callable[[], bool] = never,
 ) -> None:
@@ -217,15 +219,19 @@ def supply(
     upload = Upload(learner_id, exchange, interrupted)
     fragments = _read_fragments(exchange.fragments, parameters, ranks)
     if request.wants_offer:
-        upload.send(make_offer(fragments, parameters), _EMPTY)
+        offer = make_offer(fragments, parameters)
+        origin.record_offer(offer)
+        upload.send(offer, _EMPTY)
         return
     logger.info("[learner %d] sending the initial parameters", learner_id)
     explain_missing_files(learner_id, parameters.model)
     omitted = dict(request.omitted)
     for fragment, values in fragments:
+        origin.record_fragment(fragment, values)
         upload.send(*fragment_upload(fragment, values, omitted))
     running = parameters.running()
     for name, tensor in parameters.auxiliary_values():
+        origin.record_tensor(name, tensor)
         dtype = str(tensor.dtype).removeprefix("torch.")
         message = ms.SupplyAuxiliary(name=name, dtype=dtype, shape=tuple(tensor.shape), is_running=name in running)
         if name in omitted:
@@ -236,7 +242,7 @@ def supply(
         else:
             upload.send(message, tensor.contiguous().view(-1).view(torch.uint8))
     send_files(upload, files)
-    upload.send(ms.Supplied(global_step=global_step), _EMPTY)
+    upload.send(ms.Supplied(global_step=global_step, is_untrained=origin.is_untrained), _EMPTY)
 
 
 def _read_fragments(

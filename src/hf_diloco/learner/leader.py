@@ -34,6 +34,7 @@ from hf_diloco.learner.model.snapshots import Snapshot
 from hf_diloco.learner.optimizer.damped_rate import obstacle_of
 from hf_diloco.learner.optimizer.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck
 from hf_diloco.learner.optimizer.step_scaling import largest_rate
+from hf_diloco.learner.origin import Origin
 from hf_diloco.learner.possible_end import MergeWait
 from hf_diloco.learner.rank import Evaluator, Rank, never
 from hf_diloco.learner.ranks.agreement import Control, OneRank, Plan, Ranks
@@ -135,6 +136,7 @@ class Leader(Rank):
         self._auxiliary_sender = AuxiliarySender(self.learner_id, self._exchange, parameters, has_summary=has_summary)
         self._exchange.file_lists = partial(file_lists, script.source) if script.source else None
         self._overwrite_check = OverwriteCheck(parameters.trainable)
+        self._origin = Origin()
         self._final_wait = WaitLog(self.learner_id)
 
     def join(self, *, interrupted: Callable[[], bool] = never) -> bool:
@@ -204,7 +206,14 @@ class Leader(Rank):
     def _supply(self) -> None:
         first_step = min(self._resumed_at, self.total_steps)
         supply(
-            self.learner_id, self._exchange, self._parameters, self._files, first_step, self._ranks, self._interrupted
+            self.learner_id,
+            self._exchange,
+            self._parameters,
+            self._files,
+            first_step,
+            self._origin,
+            self._ranks,
+            self._interrupted,
         )
 
     def step(self, tokens: int, *, loss: float | None = None, steps: int = 1) -> bool:

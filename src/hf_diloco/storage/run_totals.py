@@ -42,10 +42,11 @@ class FormatCounts:
 
 @dataclass
 class DampingTotals:
-    """How many merges were damped, and why others were not. It may cover only the last merges of a run."""
+    """How many merges were whitened or damped, and why others were not. It may cover only the last merges of a run."""
 
     num_merges: int = 0
     num_damped: int = 0
+    num_only_whitened: int = 0  # Their learners trained at the script's own rate.
     sum_of_factors: float = 0.0  # of the damped merges
     num_prevented: dict[DampingObstacle, int] = field(default_factory=dict)
     num_prevented_in_a_row: int = 0  # up to the latest merge
@@ -54,26 +55,30 @@ class DampingTotals:
         """Count a merge."""
         self.num_merges += 1
         self.num_prevented_in_a_row = self.num_prevented_in_a_row + 1 if merge.damping_obstacle else 0
-        if merge.damping is not None:
+        if merge.damping is not None and merge.damping.rate_factor == 1:
+            self.num_only_whitened += 1
+        elif merge.damping is not None:
             self.num_damped += 1
             self.sum_of_factors += merge.damping.rate_factor
         elif merge.damping_obstacle is not None:
             self.num_prevented[merge.damping_obstacle] = self.num_prevented.get(merge.damping_obstacle, 0) + 1
 
     def describe(self, num_run_merges: int, *, with_remedy: bool = False) -> str | None:
-        """Return one line for the status and the model card, or None if the run has never needed damping.
+        """Return one line for the status and the model card, or None if the run has never needed whitening.
 
         It names an obstacle only if that has affected many merges, or all the latest ones.
         """
         num_prevented = sum(self.num_prevented.values())
         is_common = num_prevented > _NOTABLE_SHARE * self.num_merges
         matters = is_common or self.num_prevented_in_a_row >= _NOTABLE_IN_A_ROW
-        if not self.num_damped and not matters:
+        num_whitened = self.num_damped + self.num_only_whitened
+        if not num_whitened and not matters:
             return None
         last = "the last " if self.num_merges < num_run_merges else ""
-        line = f"{self.num_damped:,} of {last}{self.num_merges:,} merges"
+        line = f"{num_whitened:,} of {last}{self.num_merges:,} merges whitened"
         if self.num_damped:
-            line += f", at {self.sum_of_factors / self.num_damped:.2f} times the learning rate on average"
+            mean_factor = self.sum_of_factors / self.num_damped
+            line += f", and {self.num_damped:,} damped to {mean_factor:.2f} times the learning rate on average"
         if matters:
             obstacle = max(self.num_prevented, key=self.num_prevented.__getitem__)
             because = "mostly because" if len(self.num_prevented) > 1 else "because"

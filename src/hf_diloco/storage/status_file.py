@@ -275,7 +275,7 @@ class Status(Struct, kw_only=True):
     step_seconds: Annotated[float | None, _help("Duration of a step on the learner that sets the pace.")] = None
     merges_damped: Annotated[int, _help("Merges of updates that were trained at a damped learning rate.")] = 0
     damping_obstacles: dict[str, int] = field(default_factory=dict)  # merges, by the value of a `DampingObstacle`
-    damping: str | None = None  # how much was damped, or why not and the remedy, if the run has ever needed it
+    damping: str | None = None  # how much was whitened and damped, or why not and the remedy, if it was needed
 
     @property
     def step(self) -> int:

@@ -163,6 +163,7 @@ class RunCoordinator:
             remote_fragments=self.state.remote,
             num_epochs=run_spec.num_epochs,
             rate_factor=resumption.history.rate_factor,
+            is_from_scratch=saved is not None and saved.facts.is_from_scratch,
         )
         if saved is not None and resumption.history.final:
             self.rounds.restore_final_step(saved.facts.global_step)
@@ -713,6 +714,7 @@ class RunCoordinator:
             missed_stop=self.shared_progress.missed_stop(),
             rate_limit=self.shared_progress.rate_limit.value,
             rate_factor=self.view.merged_rate_factor,
+            is_from_scratch=self.view.is_from_scratch,
             has_stopped_early=self.has_stopped_early,
             recent_losses=self.health.spikes.detector.snapshot(newest),
             loss_datasets=self.health.spikes.detector.datasets,

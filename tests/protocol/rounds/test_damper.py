@@ -36,7 +36,7 @@ def pattern(durations, rate_factor=1.0, size=0.1):
     damper, _ = new_damper(rate_factor)
     marks = ""
     for number, seconds in enumerate(durations, 1):
-        damping = damper.begin_merge(0, [update(damper.rate_factor)], 24 * number, interval=24)
+        damping = damper.begin_merge(0, [update(damper.rate_factor)], 24 * number, interval=24, num_learners=4)
         damper.end_merge(0, MergeMeasures(size * damper.rate_factor, seconds), STEP_SECONDS, link_interval=0)
         marks += "D" if damping else "."
     return marks
@@ -55,7 +55,7 @@ def pattern(durations, rate_factor=1.0, size=0.1):
 )
 def test_merge_weights_the_factors_as_it_weights_the_updates(updates, expected):
     damper, _ = new_damper(rate_factor=0.5)
-    damping = damper.begin_merge(0, updates, 24, interval=24)
+    damping = damper.begin_merge(0, updates, 24, interval=24, num_learners=4)
     assert (damping and damping.rate_factor) == expected
 
 
@@ -70,7 +70,7 @@ def test_obstacle_ends_damping_at_once_and_is_shown_only_if_updates_are_large(ra
 
 @pytest.mark.parametrize(
     ("durations", "expected"),
-    [([0.79] * 6, ".DDDDD"), ([0.81] * 6, "......"), ([0.2] + [1.49] * 5, ".DDDDD"), ([0.2] + [1.51] * 5, ".D....")],
+    [([1.06] * 6, ".DDDDD"), ([1.07] * 6, "......"), ([0.2] + [1.73] * 5, ".DDDDD"), ([0.2] + [1.74] * 5, ".D....")],
 )
 def test_steady_load_does_not_switch_damping_back_and_forth(durations, expected):
     assert pattern(durations) == expected
@@ -82,12 +82,25 @@ def test_moderate_damping_survives_a_resume_and_a_busy_period():
 
 @pytest.mark.parametrize(
     ("whole_seconds", "expected"),
-    [(0.09, (1, 2.16)), (0.99, (1, 23.76)), (1.08, (2, 14.4)), (1.89, (4, 15.12)), (2.97, (4, 23.76)), (3.06, None)],
+    [
+        (0.09, (1, 2.16)),
+        (0.99, (1, 23.76)),
+        (1.08, (2, 14.4)),
+        (1.89, (4, 15.12)),
+        (2.97, (4, 23.76)),
+        (3.96, (4, 31.68)),
+        (4.05, None),
+    ],
 )
 def test_interval_grows_before_blocks_shrink_and_a_very_slow_syncer_does_not_damp(whole_seconds, expected):
     times = [MergeTime(0.0, whole_seconds, block_rows=2048)]
     plan = plan_whitening(SyncerConfig(num_fragments=1), times, 2048, STEP_SECONDS)
     assert plan == (expected and pytest.approx(expected))
+
+
+@pytest.mark.parametrize(("width", "expected"), [(32, (1, 0)), (33, None)])
+def test_whitening_of_narrow_matrices_needs_no_additional_time(width, expected):
+    assert plan_whitening(SyncerConfig(num_fragments=1), [MergeTime(9, 9)], width, STEP_SECONDS) == expected
 
 
 def test_slow_links_and_shards_leave_more_time():
@@ -113,9 +126,9 @@ def test_one_slow_merge_changes_nothing():
 
 def test_resumed_run_begins_with_the_fastest_blocks_and_limits_the_interval_only_while_it_damps():
     damper, member = new_damper(rate_factor=0.5, width=2048)
-    assert damper.begin_merge(0, [update(0.5)], 24, interval=24).block_rows == 512
+    assert damper.begin_merge(0, [update(0.5)], 24, interval=24, num_learners=4).block_rows == 512
     damper.end_merge(0, MergeMeasures(0.1, merge_seconds=0.1), STEP_SECONDS, link_interval=0)
-    assert damper.begin_merge(0, [update(0.5)], 48, interval=24).block_rows == 2048
+    assert damper.begin_merge(0, [update(0.5)], 48, interval=24, num_learners=4).block_rows == 2048
     assert damper.min_interval == pytest.approx(24 * 0.3)
     damper.record_obstacle(member, DampingObstacle.NEW_HOOKS)
     assert damper.min_interval == 0

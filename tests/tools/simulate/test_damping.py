@@ -1,6 +1,7 @@
 """Tests when a run damps its learners' rate, and how much of the syncer's time it spends on whitening."""
 
 import math
+import re
 import statistics
 from dataclasses import replace
 from types import SimpleNamespace
@@ -14,6 +15,7 @@ from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.schedule import Schedule, StepSpec
 from hf_diloco.syncer.merge import updates
 from hf_diloco.syncer.monitoring.formatting import complete_lines
+from hf_diloco.syncer.status import builder
 from hf_diloco.syncer.status.accounting import Ledger
 from hf_diloco.tools.simulate.real_size import RealSize
 from hf_diloco.tools.simulate.virtual_network import Speed
@@ -156,12 +158,53 @@ def test_explicit_settings_and_other_models_are_not_damped(options):
     assert (set(run.factors), run.block_rows, run.status.damping) == ({1}, [], None)
 
 
+UNTRAINED = {"is_untrained": True}
+
+
+@pytest.mark.parametrize("model", [{}, {"width": 8}, {"uses_muon": True}, {"step_spec": StepSpec()}], ids=str)
+def test_run_from_scratch_is_whitened_however_small_its_updates_are(model):
+    run = Run(0.003, model=UNTRAINED | model).finished()
+    merges = [merge for merge in run.merges if merge["participants"]]
+    assert {tuple(merge["damping"]) for merge in merges} == {(1, model.get("width", 64), True)}
+    assert set(run.factors) == {1}
+    assert run.status.merges_damped == 0
+    assert run.status.damping == f"{len(merges)} of {len(run.merges)} merges whitened"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"num_learners": 1}, {"damping": "off"}, {"merge": "rda"}, {"model": UNTRAINED | {"adapters": ("weight",)}}],
+    ids=str,
+)
+def test_run_from_scratch_is_not_whitened_alone_or_with_other_settings(options):
+    run = Run(LARGE, **{"model": UNTRAINED} | options).finished()
+    assert (set(run.factors), run.block_rows, run.status.damping) == ({1}, [], None)
+
+
+@pytest.mark.parametrize(("num_learners", "factor"), [(2, 1), (3, 0.667), (4, 0.5), (8, 0.5)])
+def test_run_from_scratch_lowers_the_rate_only_for_more_than_two_learners(num_learners, factor):
+    run = Run(LARGE, num_learners=num_learners, model=UNTRAINED).finished()
+    assert (min(run.factors), run.status.damping_obstacles) == (factor, {})
+
+
+@pytest.mark.parametrize(("step_seconds", "is_named"), [(1.5, False), (0.5, True), (0.15, True)])
+def test_status_names_the_cores_that_the_syncer_lacks(step_seconds, is_named, monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_SYNCER_THREADS", "1")
+    run = on_one_core(step_seconds, model=UNTRAINED)
+    run.run(until=NUM_STEPS * step_seconds * 0.75)
+    needed = re.findall(
+        r"The syncer needs about (\d+) cores instead of 1\.", builder._while_running(run.syncer, run.now).damping
+    )
+    assert bool(needed) == is_named
+    assert all(1 < int(count) <= 1.5 / step_seconds for count in needed)
+
+
 def test_status_says_why_large_updates_were_not_damped():
     run = Run(LARGE, num_learners=2, model={"step_spec": StepSpec()}).finished()
     assert (set(run.factors), run.block_rows) == ({1}, [])
     num_prevented = run.status.damping_obstacles["optimizer"]
     assert len(run.merges) / 2 < num_prevented < len(run.merges)
-    line = f"0 of {len(run.merges)} merges; {num_prevented} could not be damped, because a learner's optimizer"
+    line = f"0 of {len(run.merges)} merges whitened; {num_prevented} could not be damped, because a learner's optimizer"
     assert any(line in text and "Use Adam" in text for text in complete_lines(run.status))
 
 
@@ -184,7 +227,7 @@ def on_one_core(step_seconds, **options):
     return Run(LARGE, step_seconds=step_seconds, stands_for=RealSize(2 * 10**8, 1), num_learners=2, **options)
 
 
-@pytest.mark.parametrize(("step_seconds", "block_rows"), [(1.5, 64), (0.9, 32), (0.5, 16), (0.3, None)])
+@pytest.mark.parametrize(("step_seconds", "block_rows"), [(1.5, 64), (0.9, 32), (0.5, 16), (0.2, None)])
 def test_blocks_fit_the_time_of_the_syncer(step_seconds, block_rows, monkeypatch):
     logged = []
     monkeypatch.setattr(updates.logger, "info", lambda text, *values: logged.append(text % values))

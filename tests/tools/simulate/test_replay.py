@@ -296,7 +296,7 @@ def test_totals_of_damping_survive_a_crash_and_reach_the_summary_and_the_card(tm
     world.join()
     status = as_status(world.syncer.status())
     assert status.merges_damped == num_damped(1) + num_damped(2)
-    assert status.damping.startswith(f"{status.merges_damped} of {status.merges} merges, at 0.")
+    assert status.damping.startswith(f"{status.merges_damped} of {status.merges} merges whitened, and ")
     result = RunResult(finished=True, failed_learners={}, model_dir=None, resumable=False)
     assert f"Damping: {status.damping}" in progress_lines(result, status, 0.0)
     assert f"- damping: {status.damping}\n" in (world.directory.model / "README.md").read_text()

@@ -26,7 +26,7 @@ class Context:
         num_steps: The steps since the fragment's previous merge.
         outer_step: The step of the version that the merge creates.
         upload_encoding: The encoding whose rounding noise the updates contain.
-        damping: Present if the learners trained at a lowered rate.
+        damping: Present if the merge is whitened. It has the factor of the learners' rate.
     """
 
     num_learners: int = 1

@@ -22,7 +22,8 @@ Little noise means a low learning rate, where progress is limited by the length 
 would gain more from its lower noise than the merge does, so the boost and the momentum lengthen the step.
 
 With much noise, a learner leaves the region in which its gradients also hold for the others. It is *damped*: it lowers
-its rate, and the equalization makes up for that in the weak directions of D, whose noise the merge has reduced.
+its rate, and the equalization makes up for that in the weak directions of D, whose noise the merge has reduced. A run
+from scratch gains from this *whitening* at any size of noise, and always gets it. Whitening harms a quiet fine-tuning.
 
 benchmarks/quality/grid.py chose the constants. To try a variant, edit this file.
 """
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 UNDAMPED_SIZE = 0.02
 MIN_RATE_FACTOR = 0.5
 WHITENING_POWER = 1.25  # With 1, whitening would only make up for the lower rate.
+SCRATCH_FACTOR = 0.6  # A run from scratch is whitened at least as much as this rate factor implies.
 
 USUAL_STEPS = 24  # the default interval
 UNBOOSTED_SIZE = 0.085  # after that many steps
@@ -66,7 +68,7 @@ class DefaultRule(Rule):
 
     @classmethod
     def rate_factor(cls, size: float) -> float:
-        """Return c'. The protocol rounds it to discrete levels, and keeps it above 1 / √M."""
+        """Return c'. The protocol rounds it to discrete levels, and limits it for few learners."""
         return max(math.sqrt(UNDAMPED_SIZE / max(size, UNDAMPED_SIZE)), MIN_RATE_FACTOR)
 
     def size(self, update: MergedUpdate, context: Context) -> float:
@@ -107,9 +109,10 @@ class DefaultRule(Rule):
             # This is cheap, because its blocks are small. It leaves a dominant direction B^(2/3) of the boost.
             update.orthogonalize(context.upload_encoding, min(boost ** (-1 / 3), 1.0), skipped=self.layout.adapters)
         else:
-            # An average direction gains up to c^-1.25, and a dominant one c^1.25.
-            rate_factor, block_rows = context.damping
-            update.whiten(Damping(rate_factor**WHITENING_POWER, block_rows))
+            # An average direction gains up to w^-1.25, and a dominant one w^1.25.
+            rate_factor, block_rows, is_from_scratch = context.damping
+            whitening_factor = min(rate_factor, SCRATCH_FACTOR) if is_from_scratch else rate_factor
+            update.whiten(Damping(whitening_factor**WHITENING_POWER, block_rows))
             update.scale_vectors(1 / rate_factor)
 
     def _momentum(self, rate_factor: float, context: Context) -> float:

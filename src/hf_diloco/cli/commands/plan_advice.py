@@ -88,7 +88,7 @@ def notes(forecast: Forecast) -> Iterator[str]:
     if site.num_learners > 1 and (warning := few_merges_warning(forecast.num_intervals, is_planned=True)):
         yield warning
     yield from _hardware_limits(needs, site)
-    if needs.may_damp:
+    if needs.may_whiten:
         yield from _damping_notes(forecast)
     is_coarse = needs.upload_format == SMALLEST_FORMAT
     if needs.sync_every > LONG_SYNC_EVERY:

@@ -106,7 +106,7 @@ def _host_rows(forecast: Forecast, syncer: str) -> Iterator[Row]:
     if needs.config.eval_every:
         yield "disk of a learner", f"{size(needs.join)} in TMPDIR for --eval-every"
     yield f"CPU of {syncer}", f"{needs.cpu_load(site):.0%} busy with {cores(forecast.cpu.cores)}, estimated"
-    if needs.may_damp:
+    if needs.may_whiten:
         plan = needs.whitening(forecast.cpu, site.step_seconds)
         pace = plan and f"has time to merge a fragment every {plan.min_interval:.1f} steps"
         yield "  with damping", pace or "needs more cores"

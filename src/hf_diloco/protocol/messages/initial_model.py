@@ -57,3 +57,4 @@ class Supplied:
     """Marks the end of the initial model transfer. Sent with an empty payload so it cannot overtake earlier data."""
 
     global_step: int = 0  # The parameters come from a checkpoint of this step.
+    is_untrained: bool = False  # The run trains from scratch. See learner/origin.py.

@@ -75,6 +75,7 @@ class Rounds:
         remote_fragments: Fragments owned by other shards. They are unreachable until :meth:`set_reachable` is called.
         num_epochs: The length of a run by epochs. See possible_end.py.
         rate_factor: The damping that a resumed run had reached. See damper.py.
+        is_from_scratch: Whether a resumed run began with untrained weights.
     """
 
     def __init__(
@@ -87,6 +88,7 @@ class Rounds:
         remote_fragments: Collection[int] = (),
         num_epochs: float | None = None,
         rate_factor: float = 1.0,
+        is_from_scratch: bool = False,
     ) -> None:
         self._remote_fragments = remote_fragments
         self.config = config
@@ -110,7 +112,7 @@ class Rounds:
         self._repeated: set[int] = set()  # see `repeat_final_round`
         self._due = DueFragments(config)
         self._crashes = Crashes(config, self.members, self.outer_step)
-        self.damper = Damper(config, self.members, self.outer_step, rate_factor)
+        self.damper = Damper(config, self.members, self.outer_step, rate_factor, is_from_scratch=is_from_scratch)
         self._departures = Departures(self.members, self.traffic)
         self.open_rounds = OpenRounds(
             config,
@@ -425,6 +427,7 @@ class Rounds:
             first = Version(self.incarnation, message.global_step)
             self.outer_step = max(self.outer_step, message.global_step)
             self._crashes.first_step = self.outer_step
+            self.damper.is_from_scratch = message.is_untrained
             self.current[:] = [max(version, first) for version in self.current]
 
     def _on_progress(self, member: Member, message: ms.Progress, now: float) -> None:
@@ -510,7 +513,10 @@ class Rounds:
         if not isinstance(action, MergeRound):
             return action
         updates = self.open_rounds.opened[action.fragment_index].updates.values()
-        damping = self.damper.begin_merge(action.fragment_index, updates, self.outer_step, self._due.interval)
+        num_learners = action.shares.num_learners if action.shares else len(updates)
+        damping = self.damper.begin_merge(
+            action.fragment_index, updates, self.outer_step, self._due.interval, num_learners
+        )
         obstacle = None if damping else self.damper.obstacle
         merge = self.rivals.adjusted(action, updates, self._num_steps_left)
         return replace(merge, damping=damping, damping_obstacle=obstacle)

@@ -74,6 +74,16 @@ class RoundsView:
         return self._rounds.damper.merged_factor
 
     @property
+    def missing_speedup(self) -> float | None:
+        """How many times faster the syncer would have to be to whiten fully, if it falls short now."""
+        return self._rounds.damper.missing_speedup
+
+    @property
+    def is_from_scratch(self) -> bool:
+        """Whether the run began with untrained weights."""
+        return self._rounds.damper.is_from_scratch
+
+    @property
     def repaired_at(self) -> int:
         """The outer step from which all averages of distant models are as good as one model."""
         return self._rounds.rivals.repaired_at

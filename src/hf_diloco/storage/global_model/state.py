@@ -276,7 +276,7 @@ class GlobalState:
             shares: How much the updates count. By default, they take a whole outer step.
             diverged: The mean pseudogradient of the diverged learners, if any. It may be overwritten.
             formats: The wire formats of the updates and of the difference. By default, both are the run's setting.
-            damping: The choices for updates that were trained at a lowered rate.
+            damping: The choices for a whitened merge.
         """
         num_learners, scale, diverged_share = shares or Shares(len(updates))
         value, published = self.values[fragment_index], self.published[fragment_index]

@@ -242,14 +242,14 @@ class Updates:
 
     def _log_damping(self, action: MergeRound) -> None:
         """Say when damping first begins, and when each obstacle first prevents it."""
-        if action.damping and not self._has_damped:
+        if action.damping and action.damping.rate_factor < 1 and not self._has_damped:
             self._has_damped = True
             text = "[syncer · step %d] Damping the large updates: learners lower their rate, and merges make up for it."
             logger.info(text, self._outer_step())
         obstacle = action.damping_obstacle
         if obstacle is not None and obstacle not in self._logged_obstacles:
             self._logged_obstacles.add(obstacle)
-            text = "[syncer · step %d] Large updates are not damped, because %s. %s"
+            text = "[syncer · step %d] The updates are not damped, because %s. %s"
             logger.info(text, self._outer_step(), obstacle.cause, obstacle.remedy)
 
     def poll(self) -> list[events.Round]:

@@ -154,7 +154,7 @@ def merges_line(status: Status) -> str:
 
 
 def damping_line(status: Status) -> str:
-    """Say how much was damped, or why not. Return an empty string if the run has never needed damping."""
+    """Say how much was whitened and damped, or why not. Return an empty string if the run has needed neither."""
     return f"damping: {word(status.damping, 400)}" if status.damping else ""
 
 

@@ -6,11 +6,13 @@ is a number, in the metrics. ``syncer/monitoring/formatting.py`` decides what th
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 import msgspec
 
 import hf_diloco
+from hf_diloco.algorithm import kernels
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol.length import Unit
@@ -141,6 +143,8 @@ def stored_status(saved: SavedRun, history: History, catalog: Catalog, now: floa
 def _while_running(run: RunCoordinator, now: float) -> Status:
     config = run.run_spec.config
     status = run.ledger.status(_states_and_notes(run, now), now, wants_damping=run.view.config.damping != "off")
+    if status.damping and (speedup := run.view.missing_speedup):
+        status.damping = _with_missing_cores(status.damping, speedup)
     status.state = _state_name(run)
     status.outer_step = run.outer_step
     status.progress = run.view.share_done
@@ -241,6 +245,13 @@ def _state_name(run: RunCoordinator) -> str:
     if run.view.phase in (RunPhase.DRAINING, RunPhase.SAVING):
         return "finishing"
     return "training" if run.view.members.connected() else "no learners"
+
+
+def _with_missing_cores(line: str, speedup: float) -> str:
+    num_cores = kernels.num_threads("syncer")
+    num_needed = math.ceil(num_cores * speedup)
+    remedy = " Use --syncer-shards for more than one host." if num_needed > kernels.MAX_SYNCER_THREADS else ""
+    return f"{line.removesuffix('.')}. The syncer needs about {num_needed:,} cores instead of {num_cores}.{remedy}"
 
 
 def _describe_bottleneck(status: Status, ledger: Ledger, cpu_load: float) -> None:

@@ -30,7 +30,7 @@ from hf_diloco.protocol.syncer.damping.control import (
     block_counts,
     plan_whitening,
 )
-from hf_diloco.protocol.syncer.damping.damper import llama_width, may_damp
+from hf_diloco.protocol.syncer.damping.damper import llama_width, may_whiten
 from hf_diloco.protocol.syncer.disk_policy import spares_disk
 from hf_diloco.protocol.syncer.membership.members import Member, Members
 from hf_diloco.protocol.syncer.merging.crashes import REMEMBERED_STEPS, expected_max_interval
@@ -348,26 +348,29 @@ class Needs:
         return llama_width(self.layout.num_parameters) if width == 1 else width  # A number of parameters has no shape.
 
     @property
-    def may_damp(self) -> bool:
-        """Whether the run would be damped if its updates were noisy, as they are in pre-training."""
-        uses_muon = bool(self._training and self._training.uses_muon)
-        is_allowed = may_damp(self.config, round(self._width), has_adapter=self._is_adapter, uses_muon=uses_muon)
-        return is_allowed and self.num_learners > 1
+    def may_whiten(self) -> bool:
+        """Whether the run would be whitened if it trained from scratch."""
+        return may_whiten(self.config, has_adapter=self._is_adapter) and self.num_learners > 1
 
     def whitening(self, cpu: SyncerCpu, step_seconds: float) -> WhiteningPlan | None:
-        """Return the blocks and the interval on which a damped run settles, or None if the syncer is too slow."""
+        """Return the blocks and the interval on which a whitened run settles, or None if the syncer is too slow."""
         size = self.layout.num_parameters / self._num_fragments
         cost = cpu.cost(self.upload_format, orthogonalizes=True)
         # Transfers slow the merges down once they need more than the time that merges leave free.
         free_seconds = (1 - USABLE_SHARE) * self.sync_every * step_seconds / self._num_fragments / self.shard_fraction
         update_seconds = self.num_learners * size * cost.update + max(self.cpu_seconds(cpu).transfer - free_seconds, 0)
         block_rows, plan = 0.0, None
-        # The run judges by an undamped merge first, and then by one with the blocks that it has chosen.
+        # The run judges by a plain merge first, and then by one with the blocks that it has chosen.
         for _ in range(1 + len(block_counts(self._width))):
             merge_seconds = size * (cost.step + cpu.whitening_cost(block_rows))
             times = [MergeTime(update_seconds, merge_seconds, block_rows)]
             plan = plan_whitening(
-                self.resolved_config, times, self._width, step_seconds, self._min_interval, is_damping=plan is not None
+                self.resolved_config,
+                times,
+                self._width,
+                step_seconds,
+                self._min_interval,
+                is_whitening=plan is not None,
             )
             block_rows = self._width / plan.num_blocks if plan else 0.0
         return plan

@@ -38,8 +38,8 @@ def sized_syncer(
 
 
 def _whitens(needs: Needs, cpu: SyncerCpu, step_seconds: float, interval_share: float = 1.0) -> bool:
-    """Return whether a run that may be damped has whole matrices, at a share of its usual interval."""
-    if not needs.may_damp:
+    """Return whether a run that may be whitened has whole matrices, at a share of its usual interval."""
+    if not needs.may_whiten:
         return True
     plan = needs.whitening(cpu, step_seconds)
     max_interval = interval_share * max(needs.sync_every, needs.config.sync_every)

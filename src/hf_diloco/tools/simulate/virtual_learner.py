@@ -43,7 +43,8 @@ class Model(Protocol):
     Some attributes are optional. ``loss`` is reported to the syncer after each step. Before each step, ``schedule`` is
     set to the run's :class:`~hf_diloco.protocol.schedule.Schedule`, whose factors the model should apply, and
     ``positions`` to the list of the step's examples, if the run distributes data. ``adapters`` names the tensors of an
-    adapter, and ``uses_muon`` declares that optimizer. ``step_spec`` describes its step.
+    adapter, and ``uses_muon`` declares that optimizer. ``step_spec`` describes its step, and ``is_untrained``
+    says that it trains from scratch.
 
     A model with a list of PyTorch ``optimizers`` and their ``weights`` by name starts and summarizes them as a real
     learner does. ``max_gradient_norm`` declares its clipping.
@@ -436,7 +437,7 @@ class VirtualLearner:
             case OperationKind.SUPPLY:
                 for one in self._exchange.fragments:
                     self._exchange.send(*fragment_upload(one, self.model.read(one)))
-                self._exchange.send(ms.Supplied(), _EMPTY)
+                self._exchange.send(ms.Supplied(is_untrained=getattr(self.model, "is_untrained", False)), _EMPTY)
             case OperationKind.CUT:
                 values = self.model.read(fragment)
                 return Snapshot(lambda: values)

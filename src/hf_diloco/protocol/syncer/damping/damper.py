@@ -1,12 +1,16 @@
-"""Decides whether the learners of a run are damped, and gives each merge the factor that its updates really had.
+"""Decides whether the merges of a run are whitened, and whether its learners are damped, which lowers their rate.
 
-A run is damped if all of these hold:
+A run of several learners is whitened if it trains from scratch, or while it is damped. Both need these:
 
-- Its settings, model and optimizer can gain from it (`may_damp`). Only the default merge rule damps, and an explicit
+- Its settings and model can gain from whitening (`may_whiten`). Only the default merge rule whitens, and an explicit
   outer setting turns `damping` off.
-- Its updates are noisy enough (`RateLevel` in damping_control.py).
+- The syncer has the time for it (`plan_whitening` in control.py).
+
+Damping also needs these:
+
+- Its model and optimizer can gain from a lower rate (`may_damp`).
+- Its updates are noisy enough (`RateLevel` in control.py).
 - Every connected learner can lower its rate (protocol/damping_obstacle.py lists why one may not).
-- The syncer has the time to whiten (`plan_whitening` in damping_control.py).
 
 algorithm/rules/default.py has the equations.
 """
@@ -31,6 +35,7 @@ from hf_diloco.protocol.syncer.damping.control import (
     WhiteningPlan,
     block_counts,
     is_damped,
+    merge_load,
     plan_whitening,
 )
 from hf_diloco.protocol.syncer.membership.member_states import Connection
@@ -51,13 +56,18 @@ def _wants_damping(config: SyncerConfig) -> bool:
     return rule_of(config).damps and config.damping != "off"
 
 
-def may_damp(config: SyncerConfig, width: int, *, has_adapter: bool, uses_muon: bool) -> bool:
-    """Return whether a run's settings, model and optimizer can gain from damping.
+def may_whiten(config: SyncerConfig, *, has_adapter: bool) -> bool:
+    """Return whether a run's settings and model can gain from whitening. Adapters have little to whiten."""
+    return _wants_damping(config) and not has_adapter
 
-    Adapters and narrow matrices have little to whiten, and the updates of Muon are white already. Such a run misses
-    nothing, so it has no ``DampingObstacle``.
+
+def may_damp(config: SyncerConfig, width: int, *, has_adapter: bool, uses_muon: bool) -> bool:
+    """Return whether a run's settings, model and optimizer can gain from a lower rate.
+
+    Whitening cannot make up for it in narrow matrices, or in the updates of Muon, which are nearly white already. Such
+    a run misses nothing, so it has no ``DampingObstacle``.
     """
-    return _wants_damping(config) and not (has_adapter or uses_muon) and width > BLOCK_ROWS
+    return may_whiten(config, has_adapter=has_adapter) and not uses_muon and width > BLOCK_ROWS
 
 
 def llama_width(num_parameters: int) -> float:
@@ -83,15 +93,28 @@ class Damper:
 
     Attributes:
         merged_factor: The rate factor of the latest merge, from which a restarted syncer continues.
+        is_from_scratch: Whether the run began with untrained weights.
     """
 
-    def __init__(self, config: SyncerConfig, members: Members, outer_step: int, rate_factor: float = 1.0) -> None:
+    def __init__(
+        self,
+        config: SyncerConfig,
+        members: Members,
+        outer_step: int,
+        rate_factor: float = 1.0,
+        *,
+        is_from_scratch: bool = False,
+    ) -> None:
+        self.is_from_scratch = is_from_scratch
         self.merged_factor = rate_factor
         self._config = config
         self._members = members
         self._level = RateLevel(config, rate_factor)
         self._plan: WhiteningPlan | None = None  # This is None if the syncer is too slow to whiten.
         self._fragments = [_Fragment(outer_step) for _ in range(config.num_fragments)]
+        self._usual_interval = float(config.sync_every)
+        self._excess = 0.0  # of whole matrices at the usual interval
+        self._may_whiten = False
         self._width = 1
         self._real_width = 1.0
         # This limits the outer step, whatever factor a learner claims.
@@ -104,6 +127,7 @@ class Damper:
         """Take note of the model and the optimizer of a learner that joins."""
         self._width = typical_width(shape for _, shape in hello.shapes)
         self._real_width = real_width(hello)
+        self._may_whiten = may_whiten(self._config, has_adapter=bool(hello.adapters))
         if not any(fragment.time for fragment in self._fragments):
             self._plan = WhiteningPlan(block_counts(self._real_width)[-1], min_interval=0.0)
         uses_muon = bool(hello.training and hello.training.uses_muon)
@@ -125,11 +149,26 @@ class Damper:
 
     @property
     def _wanted_factor(self) -> float:
-        return self._level.factor_for(self._members.work.num_learners) if self._may_gain else 1.0
+        if not self._may_gain:
+            return 1.0
+        return self._level.factor_for(self._members.work.num_learners, is_from_scratch=self.is_from_scratch)
+
+    def _always_whitens(self, num_learners: int) -> bool:
+        return self.is_from_scratch and self._may_whiten and num_learners > 1
+
+    @property
+    def _is_always_whitened(self) -> bool:
+        return self._always_whitens(self._members.work.num_learners)
+
+    @property
+    def _is_whitening(self) -> bool:
+        return self._plan is not None and (self._is_always_whitened or is_damped(self.rate_factor))
 
     @property
     def obstacle(self) -> DampingObstacle | None:
-        """Why the learners cannot be damped now, if their updates are large enough to need it."""
+        """Why the run cannot be whitened or damped now, if it needs that."""
+        if self._is_always_whitened and self._plan is None:
+            return DampingObstacle.BUSY_SYNCER
         if not is_damped(self._wanted_factor):
             return None
         return self._learner_obstacle or (None if self._plan else DampingObstacle.BUSY_SYNCER)
@@ -140,12 +179,25 @@ class Damper:
         return self._wanted_factor if self._plan and self._learner_obstacle is None else 1.0
 
     @property
+    def missing_speedup(self) -> float | None:
+        """How many times faster the syncer would have to be to whiten whole matrices, if it falls short now."""
+        has_whole_matrices = self._plan is not None and self._plan.num_blocks == 1
+        is_short = not has_whole_matrices or self.min_interval > self._usual_interval
+        is_wanted = self._is_always_whitened or (is_damped(self._wanted_factor) and self._learner_obstacle is None)
+        return self._excess if is_wanted and is_short and self._excess > 1 else None
+
+    @property
     def min_interval(self) -> float:
         """The lower limit of the merge interval, in steps, that leaves the syncer the time to whiten."""
-        return self._plan.min_interval if self._plan and is_damped(self.rate_factor) else 0.0
+        return self._plan.min_interval if self._plan and self._is_whitening else 0.0
 
-    def begin_merge(self, index: int, updates: Collection[Update], outer_step: int, interval: float) -> Damping | None:
-        """Return the choices for a merge of fragment ``index``, or None if its learners trained at their own rate."""
+    def begin_merge(
+        self, index: int, updates: Collection[Update], outer_step: int, interval: float, num_learners: int
+    ) -> Damping | None:
+        """Return the choices for a merge of fragment ``index``, or None if it is not whitened.
+
+        ``num_learners`` is the M of its outer step, which also counts learners that have just finished.
+        """
         fragment = self._fragments[index]
         num_steps = max(outer_step - fragment.outer_step, 0)
         fragment.outer_step = outer_step
@@ -157,27 +209,29 @@ class Damper:
         factor = max(_mean_factor(increments), self._min_factor)
         # Like a random walk, an update grows with the square root of its steps.
         fragment.size_correction = math.sqrt(interval / num_steps) / factor if num_steps else 0.0
-        if not is_damped(factor):
-            self.merged_factor = 1.0
+        self.merged_factor = round(factor, 3) if is_damped(factor) else 1.0
+        if not is_damped(factor) and not (self._plan and self._always_whitens(num_learners)):
             return None
-        self.merged_factor = round(factor, 3)
         has_deadline = any(member.connection is Connection.LEAVING for member in self._members.values())
         num_blocks = self._plan.num_blocks if self._plan and not has_deadline else block_counts(self._real_width)[-1]
         fragment.block_rows = self._real_width / num_blocks
-        return Damping(self.merged_factor, math.ceil(self._width / num_blocks))
+        return Damping(self.merged_factor, math.ceil(self._width / num_blocks), self.is_from_scratch)
 
     def end_merge(self, index: int, measures: MergeMeasures, step_seconds: float, link_interval: float) -> None:
         """Adapt the rate factor, the blocks and the interval to a merge that is complete."""
         self._review_learners()
         if measures.size is None:
             return
+        # The first plan was made without measurements, so it has no claim to stay.
+        is_whitening = self._is_whitening and any(one.time for one in self._fragments)
         fragment = self._fragments[index]
         fragment.time = MergeTime(measures.update_seconds, measures.merge_seconds, fragment.block_rows)
         times = [one.time for one in self._fragments if one.time]
-        is_damping = is_damped(self.rate_factor)
         self._plan = plan_whitening(
-            self._config, times, self._real_width, step_seconds, link_interval, is_damping=is_damping
+            self._config, times, self._real_width, step_seconds, link_interval, is_whitening=is_whitening
         )
+        self._usual_interval = max(self._config.sync_every, link_interval)
+        self._excess = merge_load(self._config, times, self._real_width, step_seconds).excess(self._usual_interval)
         if fragment.size_correction:
             self._level.record(index, measures.size * fragment.size_correction)
 
