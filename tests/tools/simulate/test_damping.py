@@ -187,6 +187,11 @@ def test_run_from_scratch_lowers_the_rate_only_for_more_than_two_learners(num_le
     assert (min(run.factors), run.status.damping_obstacles) == (factor, {})
 
 
+@pytest.mark.parametrize(("model", "factors"), [({}, (1, 1)), (UNTRAINED, (1, 0.707))], ids=str)
+def test_large_fleet_is_damped_at_less_noise_only_from_scratch(model, factors):
+    assert tuple(Run(0.02, num_learners=count, model=model).finished().factors[-1] for count in (4, 8)) == factors
+
+
 @pytest.mark.parametrize(("step_seconds", "is_named"), [(1.5, False), (0.5, True), (0.15, True)])
 def test_status_names_the_cores_that_the_syncer_lacks(step_seconds, is_named, monkeypatch):
     monkeypatch.setenv("HF_DILOCO_SYNCER_THREADS", "1")

@@ -41,6 +41,9 @@ from hf_diloco.protocol.syncer.damping.control import (
 from hf_diloco.protocol.syncer.membership.member_states import Connection
 from hf_diloco.protocol.syncer.membership.members import Member, Members
 
+# The threshold of damping suits this many learners. From scratch, a larger fleet gains from a lower rate at less noise.
+_USUAL_NUM_LEARNERS = 4
+
 
 @dataclass
 class _Fragment:
@@ -209,6 +212,8 @@ class Damper:
         factor = max(_mean_factor(increments), self._min_factor)
         # Like a random walk, an update grows with the square root of its steps.
         fragment.size_correction = math.sqrt(interval / num_steps) / factor if num_steps else 0.0
+        if self.is_from_scratch:
+            fragment.size_correction *= num_learners / _USUAL_NUM_LEARNERS
         self.merged_factor = round(factor, 3) if is_damped(factor) else 1.0
         if not is_damped(factor) and not (self._plan and self._always_whitens(num_learners)):
             return None
