@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from hf_diloco.cgroups import num_cores
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.accelerate_config import AccelerateConfig, config_of_each
 from hf_diloco.launcher.devices import visibility_variable
@@ -188,7 +189,7 @@ def shared_environment(launchers: Sequence[Launcher]) -> dict[str, str]:
     """Return the environment for local learners, with the CPU cores divided evenly among their processes."""
     num_processes = sum(launcher.num_processes for launcher in launchers)
     shared = {**clean_environment(), "PYTHONUNBUFFERED": "1"}
-    shared.setdefault("OMP_NUM_THREADS", str(max(1, len(os.sched_getaffinity(0)) // num_processes)))
+    shared.setdefault("OMP_NUM_THREADS", str(max(1, num_cores() // num_processes)))
     return shared
 
 
