@@ -29,7 +29,7 @@ def prepares_ahead(trainer: Trainer) -> bool:
 def known_loss(trainer: Trainer) -> Verdict | None:
     """Return whether a trainer's device batch may be divided, or None if its loss has to be measured."""
     if prepares_ahead(trainer):
-        return Verdict(divides=False, reason="its trainer prepares several batches at once", is_final=True)
+        return Verdict(divides=False, reason="its trainer overrides _prepare_inputs", is_final=True)
     kinds = type(trainer).__mro__
     loss_types = getattr(trainer.args, "loss_type", None)
     loss_types = loss_types if isinstance(loss_types, list | tuple) else [loss_types]
