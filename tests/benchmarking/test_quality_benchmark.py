@@ -195,7 +195,7 @@ def test_c_implementation_raises_the_second_beta_like_a_real_learner(load, tasks
         assert learner.optimizers[0].param_groups[0]["betas"] == (0.9, beta2)
         return learner.weights
 
-    torch.testing.assert_close(weights(0.95, 8), weights(0.99, 1), rtol=0, atol=1e-5)
+    torch.testing.assert_close(weights(0.95, 8), weights(0.95 ** (1 / 8), 1), rtol=0, atol=1e-5)
 
 
 def test_c_implementation_differentiates_any_loss(load, tasks):
