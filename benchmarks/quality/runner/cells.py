@@ -40,9 +40,9 @@ class Combined:
 
 @dataclass(frozen=True)
 class Cell:
-    """A fleet's run, or a control on one machine, and how it is judged."""
+    """A fleet's run, and how it is judged."""
 
-    run: Job | Combined | Recipe
+    run: Job | Combined
     target: Target | None = None
     other_baseline: Combined | Recipe | None = None
     has_curve: bool = False  # The loss of a job is also measured while it runs.
@@ -61,7 +61,7 @@ class Cell:
 
 AHEAD = Target("change", -0.02)
 CLOSE = Target("change", 0.005)
-EIGHT = Target("change", 0.01)
+EIGHT = LONG_SIXTEEN = Target("change", 0.01)
 HOME = MUON = SIXTEEN = Target("change", 0.015)
 MANY = SHORT = Target("change", 0.02)
 HEAD = Target("change", 0.03)
@@ -96,9 +96,11 @@ def _at(factor: float, **changes: Any) -> Recipe:
     return replace(_RECIPE, lr=round(factor * BEST_RATE, 6), **changes)
 
 
-def _with_fleet_beta(recipe: Recipe, num_machines: int) -> Recipe:
-    """Return a control that has the β₂ of a fleet, which also helps one machine."""
-    return replace(recipe, beta2=round(raised_beta(TASKS[recipe.task].beta2, num_machines), 4))
+def _controlled(cell: Cell) -> Cell:
+    """Give a cell's baseline the β₂ of its fleet, which also helps one machine."""
+    job = cell.run
+    beta2 = round(raised_beta(TASKS[job.recipe.task].beta2, job.num_machines), 4)
+    return replace(cell, other_baseline=replace(job.recipe, beta2=beta2))
 
 
 def _combined(task: str, lr: float, num_learners: int = 4, **settings: Any) -> Combined:
@@ -160,7 +162,7 @@ RULE = {
     "third-muon": Cell(_job(_at(1 / 3, task="scaled_muon")), MUON),
     # A learner sees most tokens less than once within the 20 steps that a β₂ of 0.95 remembers.
     "rare-tokens": Cell(_job(_RARE_TOKENS), AHEAD),
-    "rare-tokens-16": Cell(_job(_RARE_TOKENS, 16), SIXTEEN, other_baseline=_with_fleet_beta(_RARE_TOKENS, 16)),
+    "rare-tokens-16": _controlled(Cell(_job(_RARE_TOKENS, 16), SIXTEEN)),
     "large-batch": Cell(_job(_at(1 / 3, batch_size=192)), CLOSE),
     "spot": Cell(_job(_at(1 / 3, batch_size=16, num_steps=1500), **_SPOT), CLOSE),
     "long": Cell(_job(_LONG_RECIPE, num_fragments=4), CLOSE),
@@ -186,11 +188,9 @@ RULE = {
 GROUPS = {
     "rule": RULE,
     "pythia": {
-        "pythia-control": Cell(_with_fleet_beta(_PYTHIA, 4), other_baseline=_PYTHIA, has_curve=True),
-        "pythia-control-16": Cell(_with_fleet_beta(_PYTHIA, 16), other_baseline=_PYTHIA, has_curve=True),
-        "pythia-spot": _full_size(_PYTHIA, CLOSE, **_SPOT),
-        "pythia-home": _full_size(_PYTHIA, HOME, links="home"),
-        "pythia-16": _full_size(_PYTHIA, MANY, accumulation=16, num_machines=16),
+        "pythia-spot": _controlled(_full_size(_PYTHIA, CLOSE, **_SPOT)),
+        "pythia-home": _controlled(_full_size(_PYTHIA, HOME, links="home")),
+        "pythia-16": _controlled(_full_size(_PYTHIA, LONG_SIXTEEN, accumulation=16, num_machines=16)),
     },
     "larger": {
         "larger-spot": _full_size(_LARGER, CLOSE, **_SPOT),

@@ -56,13 +56,13 @@ def measure_baseline(cell: str, seed: int, results: Results) -> Measures:
 
 
 @contextmanager
-def real_share_of_rows(run: Job | Combined | Recipe) -> Iterator[None]:
+def real_share_of_rows(run: Job | Combined) -> Iterator[None]:
     """Shrink the blocks of undamped merges to the share of a matrix that they have with 1 B parameters.
 
     A virtual run does this by itself only for damped merges. A model that stands for fewer parameters keeps its blocks.
     """
     num_rows = orthogonalize.BLOCK_ROWS
-    if isinstance(run, Job) or (isinstance(run, Combined) and run.setup.num_parameters == _REAL_SIZE):
+    if isinstance(run, Job) or run.setup.num_parameters == _REAL_SIZE:
         width = typical_width(_learner_of(run).shapes.values())
         orthogonalize.BLOCK_ROWS = max(num_rows * width // _REAL_WIDTH, 1)
     try:
