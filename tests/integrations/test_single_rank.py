@@ -48,6 +48,13 @@ def test_script_that_misses_another_key_is_started_again_only_once(tmp_path):
 
 @pytest.mark.long
 def test_deepspeed_needs_no_mpi(tmp_path):
-    code, log = run("import deepspeed\ndeepspeed.init_distributed('gloo')", tmp_path)
+    script = """
+import deepspeed
+from support import deepspeed_ops
+
+deepspeed_ops.skip_build()
+deepspeed.init_distributed("gloo")
+"""
+    code, log = run(script, tmp_path)
     assert code == 0, log
     assert "local rank: 0" in log
