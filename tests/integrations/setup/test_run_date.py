@@ -10,7 +10,7 @@ from tokenizers import Tokenizer, models
 from transformers import PreTrainedTokenizerFast
 from transformers.utils import chat_template_utils
 
-from hf_diloco.errors import ConfigError, SyncerUnreachableError
+from hf_diloco.errors import ConfigError, JoinError, SyncerUnreachableError
 from hf_diloco.integrations.shared.setup import run_date
 from hf_diloco.integrations.shared.setup.rank_store import RankStore
 from hf_diloco.links.port.inquiry import Answer
@@ -120,22 +120,20 @@ def test_rank_0_passes_its_date_on(ask, store, monkeypatch, caplog, source):
 @pytest.mark.parametrize(
     ("num_minutes", "arrives"), [(2, True), (MAX_WAIT_MINUTES, True), (MAX_WAIT_MINUTES + 1, False)]
 )
-def test_second_node_waits_for_a_slow_rank_0(ask, store, monkeypatch, caplog, lacks, num_minutes, arrives):
-    """A rank that cannot ask the syncer waits until rank 0 publishes the date, or warns and uses today's."""
+def test_second_node_waits_for_a_slow_rank_0(ask, store, monkeypatch, lacks, num_minutes, arrives):
+    """A rank that cannot ask the syncer waits until rank 0 publishes the date, and never uses today's instead."""
     monkeypatch.setenv("RANK", "1")
     if lacks == "token":
         monkeypatch.delenv("HF_DILOCO_TOKEN")
     else:
         ask.side_effect = ConnectionRefusedError()
     store.read.side_effect = [None] * num_minutes + [DATE]
-    began_on = date.today().isoformat()
-    text = render()
-    if arrives:
-        assert text == DATE
-    else:
-        assert began_on <= text <= date.today().isoformat()
+    if not arrives:
+        with pytest.raises(JoinError, match="the same HF_DILOCO_RUN_DATE"):
+            render()
+        monkeypatch.setenv("HF_DILOCO_RUN_DATE", DATE)
+    assert render() == DATE
     assert run_date.time.sleep.call_count == min(num_minutes, MAX_WAIT_MINUTES)
-    assert ("the same HF_DILOCO_RUN_DATE" in caplog.text) == (not arrives)
 
 
 @pytest.mark.parametrize("has_store", [True, False])

@@ -113,7 +113,7 @@ def _ask_syncer(plugin: DiLoCoPlugin) -> str | None:
 
 
 def _receive_date(plugin: DiLoCoPlugin) -> str:
-    """Wait for the date on a rank other than 0. Warn and return an empty text if it does not arrive."""
+    """Wait for the date on a rank other than 0. Raise ``JoinError`` if it does not arrive."""
     store = RankStore.find()
     wait_seconds = FIRST_RANK_SECONDS if store else plugin.join_timeout_seconds
     began_at = time.monotonic()
@@ -129,12 +129,10 @@ def _receive_date(plugin: DiLoCoPlugin) -> str:
 
         waited_seconds = time.monotonic() - began_at
         if waited_seconds >= wait_seconds:
-            logger.warning(
-                "This rank did not get the run's date from rank 0, so its chat template uses today's. "
-                "To keep the ranks' examples equal, give every node the same %s=YYYY-MM-DD.",
-                RUN_DATE,
+            raise JoinError(
+                f"the chat template needs the run's date, but this rank got it from neither rank 0 nor the syncer in "
+                f"{wait_seconds:.0f} s. Give every node the same {RUN_DATE}=YYYY-MM-DD."
             )
-            return ""
         if waited_seconds >= plugin.join_timeout_seconds and not has_reported:
             has_reported = True
             logger.warning(
