@@ -94,7 +94,7 @@ def test_run_without_an_adapter_stores_dequantized_values_and_refuses_to_load_ot
 
 
 def test_opaque_tensor_without_an_adapter_is_compared_but_not_stored():
-    with pytest.warns(DiLoCoWarning, match="the syncer's model will lack them"):
+    with pytest.warns(DiLoCoWarning, match="RUN_DIR/model will lack them"):
         first, second = (parameters_with(Opaque(CODES, scale), has_adapter=False) for scale in (0.5, 0.25))
     assert not list(first.auxiliary_values())
     assert first.auxiliary_digest() != second.auxiliary_digest()

@@ -13,6 +13,7 @@ from itertools import compress
 from torch import Tensor
 
 from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY
+from hf_diloco.errors import UnsupportedError
 from hf_diloco.learner.auxiliary.sender import AuxiliarySender
 from hf_diloco.learner.model.changes import ChangeDetector
 from hf_diloco.learner.model.parameters import ModelParameters
@@ -47,12 +48,15 @@ class AuxiliaryWatcher:
         if summary is not None:
             self._names.append(OPTIMIZER_SUMMARY)
         self._detector = ChangeDetector(tensors)
+        self._empty_names = sorted(name for name in parameters.buffer_names() if 0 in tensors[name].shape)
         self._num_steps = 0
         self._vote: Callable[[], list[bool]] = list
 
     def step(self, sync_every: int) -> None:
         """Count an inner step, and start the work that is due."""
         self._num_steps += 1
+        if self._num_steps == 1 and self._empty_names:
+            self._check_empty_buffers()
         if chosen := self._finish_vote():
             read = self._start_reading(chosen)
             if self._sender is not None:
@@ -75,6 +79,16 @@ class AuxiliaryWatcher:
         values |= self._parameters.read_whole(self._detector.changed)
         if self._sender is not None:
             self._sender.hold_last(tensors, self._detector.changed, values)
+
+    def _check_empty_buffers(self) -> None:
+        """Refuse buffers that get their size from the first batch, as in the observers of quantized training."""
+        tensors = self._parameters.auxiliary_tensors()
+        if filled := [name for name in self._empty_names if name in tensors and 0 not in tensors[name].shape]:
+            raise UnsupportedError(
+                f"The buffer {filled[0]!r} was empty until the first step, so the run's model has no room for its "
+                "values. Call the model once before training, or register a cache with persistent=False. Then start "
+                "a new run."
+            )
 
     @property
     def _summary_bytes(self) -> int:

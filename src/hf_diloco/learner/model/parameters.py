@@ -70,7 +70,8 @@ class ModelParameters:
 
     Raises:
         UnsupportedError: The parameters are on the meta device, have an unsupported dtype, or cannot be accessed
-            (FSDP1, pipeline parallelism, sharding without DTensor, or fp32 master weights without ZeRO).
+            (FSDP1, pipeline parallelism, sharding without DTensor, fp32 master weights without ZeRO, or quantized
+            weights that the exported model needs).
         NoTrainableParametersError: No parameter has ``requires_grad=True``.
     """
 
@@ -107,7 +108,7 @@ class ModelParameters:
         self._snapshots = Snapshots()
         self._opaque_names = {name for name, of, _ in self._all_auxiliary() if is_opaque(local_shard(of.tensor))}
         self._warn_of_low_precision()
-        self._warn_of_opaque_tensors()
+        self._check_opaque_tensors()
 
     def _prepare_write(self) -> None:
         """Undo what an evaluation leaves behind. FSDP2 would reuse its unsharded parameters after they go stale."""
@@ -436,14 +437,24 @@ class ModelParameters:
                 stacklevel=3,
             )
 
-    def _warn_of_opaque_tensors(self) -> None:
-        if self._opaque_names and self.adapter_names is None:
-            warnings.warn(
-                f"{len(self._opaque_names)} frozen tensors cannot be dequantized (the first: "
-                f"{min(self._opaque_names)!r}), so the syncer's model will lack them. Save the model in the script.",
-                DiLoCoWarning,
-                stacklevel=3,
+    def _check_opaque_tensors(self) -> None:
+        if not self._opaque_names or self.adapter_names is not None:
+            return
+        problem = (
+            f"{len(self._opaque_names)} frozen tensors cannot be dequantized (the first: {min(self._opaque_names)!r}), "
+            "so RUN_DIR/model"
+        )
+        # `from_pretrained` initializes missing tensors at random, whereas `load_state_dict` raises an error.
+        if hasattr(self.model, "from_pretrained") and not self.adapters:
+            raise UnsupportedError(
+                f"{problem} would load with random values in their place. Train a PEFT adapter, with the modules that "
+                "you train now in modules_to_save, or choose a quantization that can be dequantized."
             )
+        warnings.warn(
+            f"{problem} will lack them. Load it into the quantized model with strict=False.",
+            DiLoCoWarning,
+            stacklevel=3,
+        )
 
 
 def _load(name: str, stored: Stored, value: Tensor) -> None:
