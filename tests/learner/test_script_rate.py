@@ -4,7 +4,6 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from transformers import Adafactor
 
 from hf_diloco.learner.optimizer.step_scaling import StepScaling
 from hf_diloco.learner.optimizer.warm_up import warm_up
@@ -156,12 +155,6 @@ def test_warm_up_of_an_optimizer_without_hooks_is_not_taken_for_the_scripts_rate
     assert applied == pytest.approx([0.05, 0.1, 0.15, 0.2])
     assert scaling.learning_rate == 1
     assert not caplog.text
-
-
-@pytest.mark.parametrize("lr", [None, 0.1])
-def test_adafactor_that_restarts_its_own_schedule_is_named(caplog, lr):
-    warm_up(Adafactor([torch.zeros(1)], lr=lr, relative_step=lr is None))
-    assert ("Adafactor computes its learning rate" in caplog.text) == (lr is None)
 
 
 def test_scheduler_that_is_not_yet_in_its_place_is_limited_by_the_runs_rate(limit, caplog):

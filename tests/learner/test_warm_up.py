@@ -226,6 +226,22 @@ def test_optimizer_of_an_earlier_learner_is_damped():
         assert weight.item() == -0.5
 
 
+@pytest.mark.parametrize(
+    ("options", "rate"),
+    [({}, 1 / 200), ({"warmup_init": True}, 1 / 200), ({"lr": 0.1, "relative_step": False}, 0.1)],
+)
+def test_adafactor_continues_its_own_schedule_at_the_runs_step(options, rate):
+    weight, unused = torch.zeros(1, requires_grad=True), torch.zeros(1, requires_grad=True)
+    weight.grad = torch.ones(1)
+    optimizer = Adafactor([weight, unused], scale_parameter=False, **options)
+    for _ in range(warm_up(optimizer, global_step=39_979)):
+        optimizer.step()
+    weight.data.zero_()
+    optimizer.step()  # This is step 40,000 of the run.
+    assert -weight.item() == pytest.approx(rate)
+    assert unused not in optimizer.state
+
+
 def test_optimizer_with_its_own_rate_gets_one_warning():
     _, optimizer = halved(Adafactor)
     with pytest.warns(DiLoCoWarning, match="Adafactor computes its own rate"):

@@ -26,7 +26,7 @@ from hf_diloco.integrations.shared.distribution import wants_distribution
 from hf_diloco.integrations.shared.membership import check_token
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.saving.missed_training import MissedTraining
-from hf_diloco.integrations.shared.schedules import num_steps, warn_if_stuck
+from hf_diloco.integrations.shared.schedules import num_steps
 from hf_diloco.integrations.shared.setup.arguments import check_loop, epochs_of, plugin_of, updates_of
 from hf_diloco.integrations.shared.setup.learner_id import become_learner
 from hf_diloco.learner.uncompiled import uncompiled
@@ -169,7 +169,6 @@ class DiLoCo:
             missed.record_join(session.member.num_missed_steps)
         with Hooks() as cleanup:
             cleanup.callback(session.close)
-            warn_if_stuck(setup.scheduler, stacklevel=3)
             cleanup.callback(intercept(self._batches))
             if session.data is not None:
                 cleanup.callback(set_pass_length, setup.dataloader, None)

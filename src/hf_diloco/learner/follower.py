@@ -24,7 +24,7 @@ class Follower(Rank):
             return False
         summary = self._begin_auxiliary({})
         if json.loads(self._ranks.share(None)):
-            self.optimizer_state.begin_midway(summary)
+            self.optimizer_state.begin_midway(summary, self.global_step)
         return not self.interrupted
 
     def step(self, tokens: int, *, loss: float | None = None, steps: int = 1) -> bool:

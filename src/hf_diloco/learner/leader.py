@@ -175,7 +175,7 @@ class Leader(Rank):
         begins_midway = bool(self._state.started_at)
         self._ranks.share(json.dumps(begins_midway).encode())
         if begins_midway:
-            self.optimizer_state.begin_midway(summary)
+            self.optimizer_state.begin_midway(summary, self.global_step)
         continued = self._state.continued
         if continued is None:
             check_healed(exchange, self._parameters)

@@ -7,10 +7,12 @@ import torch
 from accelerate.utils.deepspeed import DeepSpeedSchedulerWrapper
 from support.run_positions import by_epochs
 from torch import nn
-from trainers import NUM_SAMPLES, Recorder, make_trainer, plugin
+from trainers import NUM_SAMPLES, Recorder, adapter, make_trainer, plugin
+from transformers import TrainerCallback
+from transformers.optimization import Adafactor, AdafactorSchedule
 
 from hf_diloco.errors import DiLoCoWarning, UnsupportedError
-from hf_diloco.integrations.shared.schedules import ScheduleFollower, follow, num_steps, warn_if_stuck
+from hf_diloco.integrations.shared.schedules import ScheduleFollower, follow, num_steps
 from hf_diloco.integrations.transformers import DiLoCoCallback
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import Schedule
@@ -156,6 +158,36 @@ def test_metric_based_schedule_is_refused(run, kind):
     assert len(run.lines("join")) == 1
 
 
-def test_scheduler_of_an_unknown_kind_causes_a_warning():
-    with pytest.warns(DiLoCoWarning, match="follows this learner's own steps"):
-        assert warn_if_stuck(object(), stacklevel=1)
+def test_restarted_adafactor_counts_the_steps_of_the_run(run):
+    class Joins(TrainerCallback):
+        def on_train_begin(self, *_, **__):
+            self.global_step = adapter(trainer).member.learner.global_step
+
+    joins = Joins()
+    for max_steps in (4, 28):
+        stage, recorder = run(may_extend=True), Recorder()
+        trainer = stage.trainer(0, joins, recorder, max_steps=max_steps)
+        optimizer = trainer.optimizer = Adafactor(trainer.model.parameters(), warmup_init=True)
+        trainer.lr_scheduler = AdafactorSchedule(optimizer)
+        stage.train(trainer)
+    assert joins.global_step >= 4
+    assert {state["step"] for state in optimizer.state.values()} == {joins.global_step + len(recorder.batches)}
+
+
+class ForeignScheduler:
+    def step(self):
+        pass
+
+
+def test_scheduler_of_an_unknown_kind_is_refused(run):
+    def trainer_with(make_scheduler):
+        trainer = run.trainer(0)
+        trainer.optimizer = torch.optim.AdamW(trainer.model.parameters())
+        trainer.lr_scheduler = make_scheduler(trainer.optimizer)
+        return trainer
+
+    run = run()
+    with pytest.raises(UnsupportedError, match=r"ForeignScheduler is not a PyTorch scheduler.*Use LambdaLR"):
+        trainer_with(lambda _: ForeignScheduler()).train()
+    run.train(trainer_with(lambda optimizer: torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.9**step)))
+    assert len(run.lines("join")) == 1

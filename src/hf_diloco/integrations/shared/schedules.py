@@ -78,19 +78,26 @@ def follow(scheduler: Any, global_step: int) -> None:
 def has_set_rate(scheduler: Any, rate: float | None) -> bool:
     """Return whether an optimizer's largest rate comes from a scheduler. One that cannot be asked is believed."""
     scheduler = unwrap(scheduler)[0]
-    if not hasattr(scheduler, "_last_lr") or num_steps(scheduler) is None:
+    if not hasattr(scheduler, "_last_lr"):
         return scheduler is not None
     return rate in scheduler._last_lr
 
 
 def check_scheduler(scheduler: Any) -> None:
-    """Raise ``UnsupportedError`` for a scheduler that follows a metric instead of the step."""
+    """Raise ``UnsupportedError`` for a scheduler that cannot be moved to the run's step."""
     scheduler = unwrap(scheduler)[0]
     # Older versions of Transformers lack GreedyLR.
     if isinstance(scheduler, ReduceLROnPlateau) or type(scheduler).__name__ == "GreedyLR":
         raise UnsupportedError(
             f"{type(scheduler).__name__} is not supported: it follows each learner's own metrics, so learners would "
             "train at different rates. Use a step-based schedule such as linear, cosine or warmup_stable_decay."
+        )
+    if scheduler is not None and num_steps(scheduler) is None:
+        raise UnsupportedError(
+            f"{type(scheduler).__name__} is not a PyTorch scheduler, so it would follow this learner's own steps "
+            "instead of the run's, and start again after a restart. Use LambdaLR or another subclass of "
+            "torch.optim.lr_scheduler.LRScheduler. A loop can also keep it out of DiLoCo(...), and give it the step "
+            "that hf_diloco.recipe_step(step) returns."
         )
 
 

@@ -84,22 +84,22 @@ class OptimizerState:
         if self._ranks.any(self._ranks.share(digest) != digest):
             self.num_bytes = 0
 
-    def begin_midway(self, offered: Tensor | None) -> None:
+    def begin_midway(self, offered: Tensor | None, global_step: int = 0) -> None:
         """Keep restored state, or else start from the run's summary, or else warm up."""
         self._offered = offered
         if self._ranks.any(any(map(has_optimizer_state, [*self._optimizers, *self._parts]))):
             self._set_origin("resuming with the restored optimizer state")
         else:
-            self.begin_empty()
+            self.begin_empty(global_step)
 
-    def begin_empty(self) -> None:
+    def begin_empty(self, global_step: int = 0) -> None:
         """Start optimizers that have no state, or whose restored state was discarded before the first step."""
         self.is_new = True
         if not self._optimizers:
             return
         for optimizer in self._optimizers:
             restart_rescaling(optimizer)
-        num_steps = max(map(warm_up, self._optimizers))
+        num_steps = max(warm_up(optimizer, global_step) for optimizer in self._optimizers)
         try:
             self._pending = self._decode_offered()
         except UnusableSummaryError as problem:

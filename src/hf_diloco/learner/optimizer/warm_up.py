@@ -5,7 +5,6 @@ The logs and the status show the rate without this warm-up.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Any
 
@@ -15,8 +14,6 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from hf_diloco.learner.optimizer.step_hooks import around_steps, change_rates, restore_rates
-
-logger = logging.getLogger(__name__)
 
 MOST_STEPS = 20  # the loss spike without a warm-up lasts about ten steps
 
@@ -43,18 +40,15 @@ def warm_up_steps(optimizer: Optimizer) -> int:
     return min([MOST_STEPS, *(round(1 / (1 - min(float(beta), 0.9999))) for beta in betas)])
 
 
-def warm_up(optimizer: Optimizer) -> int:
+def warm_up(optimizer: Optimizer, global_step: int = 0) -> int:
     """Linearly warm up the learning rate over the next few optimizer steps, and return the number of steps.
 
     The rate is only scaled inside ``optimizer.step``, so schedulers and loggers still see the scheduled value. The
     warm-up continues even if the learner is closed. Calling this function again restarts it.
+
+    An optimizer that computes its rate from its own count then continues as if it had also taken the run's
+    ``global_step`` earlier steps.
     """
-    if any(group.get("relative_step") for group in optimizer.param_groups):
-        logger.warning(
-            "%s computes its learning rate from its own steps, so its schedule starts again without its state. Give it "
-            "an explicit lr and a scheduler (relative_step=False), or resume from a checkpoint.",
-            type(optimizer).__name__,
-        )
     num_steps = warm_up_steps(optimizer)
     num_done = 0
     setattr(optimizer, _EXEMPT, ())
@@ -67,11 +61,23 @@ def warm_up(optimizer: Optimizer) -> int:
         num_done += 1
         if num_done >= num_steps:
             end()
+            _advance_own_schedule(optimizer, global_step + num_steps)
 
     getattr(optimizer, _END, lambda: None)()
     end = around_steps(optimizer, before=before, undo=lambda: restore_rates(optimizer), after=after)
     setattr(optimizer, _END, end)
     return num_steps
+
+
+def _advance_own_schedule(optimizer: Optimizer, step: int) -> None:
+    """Set Adafactor's count. A high count also slows its second moments, so they must have settled by now."""
+    for group in optimizer.param_groups:
+        if not group.get("relative_step"):
+            continue
+        for parameter in group["params"]:
+            state = getattr(optimizer, "state", {}).get(parameter, {})
+            if isinstance(state.get("step"), int):
+                state["step"] = step
 
 
 def exempt_from_warm_up(optimizer: Any, groups: Sequence[dict[str, Any]]) -> None:
