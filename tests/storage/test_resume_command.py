@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from hf_diloco.storage.resume_command import RunCommands, launch_arguments, remember_resume_command
+from hf_diloco.storage.resume_command import NAME, RunCommands, launch_arguments, remember_resume_command, resume_advice
 
 pytestmark = pytest.mark.fast
 
@@ -24,3 +24,15 @@ def test_launch_gets_its_options_before_the_script_and_raises_the_length_of_both
     assert commands.extend(90) == "hf-diloco launch --total-steps 90 --resume 'a $b.py' --max_steps 90"
     monkeypatch.chdir(tmp_path)
     assert launch_arguments(tmp_path) == [], "its relative paths would be wrong here"
+
+
+def test_secrets_are_not_stored_in_a_file_that_others_can_read(tmp_path):
+    remember_resume_command(tmp_path, "hf-diloco launch --resume a.py --hub_token first")
+    assert launch_arguments(tmp_path)[-1] == "first"
+    (tmp_path / NAME).chmod(0o777)
+    remember_resume_command(tmp_path, "hf-diloco launch --resume a.py --hub_token second")
+    assert not (tmp_path / NAME).read_text()
+    advice = resume_advice(tmp_path, ["a.py", "--hub_token", "second"])
+    assert advice == 'To resume the run: a.py --hub_token "${HUB_TOKEN:?}"'
+    remember_resume_command(tmp_path, "hf-diloco launch --resume a.py")
+    assert launch_arguments(tmp_path) == ["launch", "--resume", "a.py"]

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hf_diloco.core.masking import masked_command
+from hf_diloco.systems import permission_bits
 
 NAME = "resume-command"
 _ROLLBACK_OPTIONS = ("--rollback-to", "--go-back-to")
@@ -17,10 +18,15 @@ _LENGTH_OPTIONS = ("--total-steps", "--max_steps", "--max_train_steps")
 
 
 def remember_resume_command(run_dir: Path, command: str) -> None:
-    """Store the command that resumes a launched run. Only the owner can read it, because arguments may be secret."""
+    """Store the command that resumes a launched run, unless it has secrets and the file cannot be kept private."""
+    words = shlex.split(command)
+    has_secrets = masked_command(words) != shlex.join(words)
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
     with contextlib.suppress(OSError), open(os.open(run_dir / NAME, flags, 0o600), "wb") as file:
-        file.write(os.fsencode(f"cd {shlex.quote(os.getcwd())} && {command}"))
+        # Some file systems ignore the requested mode, and an existing file keeps its own.
+        is_private = not permission_bits(file.fileno()) & 0o077
+        if is_private or not has_secrets:
+            file.write(os.fsencode(f"cd {shlex.quote(os.getcwd())} && {command}"))
 
 
 def launch_arguments(run_dir: Path) -> list[str]:
