@@ -95,6 +95,7 @@ class World:
         self.corrupt = {}  # by file, the offset from which it cannot be read
         self.failure = lambda learner, epoch, example: None  # "crash" or "nan" if training on the example fails
         self.bookmark = ""  # of the checkpoints that learners start from
+        self.resumed_from = ""  # the run key in their checkpoints
         self.failures = []  # ids of the learners, in order
         self.refusals = []
         self.is_up, self.rounds, self.data = True, Rounds(self.run_spec.config), Distribution(self.run_spec, self, self)
@@ -274,7 +275,8 @@ class Learner:
         self.learner_id = learner_id
         self.spec = spec
         self.step_seconds = step_seconds
-        self.progress = LearnerState(learner_id, replace(hello(name, spec), bookmark=world.bookmark), Clock())
+        first = replace(hello(name, spec), bookmark=world.bookmark, run_key=world.resumed_from)
+        self.progress = LearnerState(learner_id, first, Clock())
         self.is_alive = True
         self.is_nan = False
         self.link = None

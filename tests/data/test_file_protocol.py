@@ -213,7 +213,7 @@ def test_every_stretch_of_the_order_draws_evenly_on_files_sorted_by_source(seed)
 
 def new_run(bookmark, files=FILES, **changes):
     world = make_world(files, total_steps=140, speeds=())
-    world.bookmark = bookmark
+    world.bookmark, world.resumed_from = bookmark, "an earlier run"
     for learner_id, step_seconds in enumerate(SPEEDS):
         world.start(learner_id, step_seconds, start=100, **changes)
     return world

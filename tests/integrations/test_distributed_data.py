@@ -195,6 +195,19 @@ def test_new_run_resumes_epoch_from_checkpoint(run):
     assert (batches(resumed), resumed.recorder.rates) == (batches(plain)[14:], plain.recorder.rates[14:])
 
 
+@pytest.mark.parametrize("ignore_data_skip", [False, True])
+def test_new_run_continues_a_stream_of_many_files_from_a_plain_checkpoint(run, ignore_data_skip):
+    run = run()
+    plain = learner(run, None, stream(96, 12), max_steps=10, save_strategy="steps", save_steps=6)
+    plain.train()
+    resumed = learner(run, 0, stream(96, 12), max_steps=10, ignore_data_skip=ignore_data_skip)
+    run.train(resumed, resume_from_checkpoint=f"{plain.args.output_dir}/checkpoint-6")
+    is_read_by_file = bool(run.syncer.status()["coverage"][0]["sources"])
+    assert is_read_by_file == ignore_data_skip
+    assert (batches(resumed) == batches(plain)[6:]) != ignore_data_skip
+    assert len(batches(resumed)) == 4
+
+
 @pytest.mark.parametrize("num_shards", [6, 4])
 def test_checkpoint_holds_the_position_in_an_unchanged_stream_of_shards(run, num_shards):
     first, second = run(), run("second")

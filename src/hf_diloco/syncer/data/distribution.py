@@ -97,13 +97,7 @@ class Distribution:
         )
         if not _is_valid(spec):
             raise MessageError(f"Invalid description of the training data: {str(spec)[:400]}")
-        if (
-            spec.start
-            and not hello.bookmark
-            and spec.dataset not in self._ledger.state.datasets
-            and self._has_few_files(spec)
-        ):
-            # The position in such a checkpoint counts examples in the order of the script.
+        if spec.dataset not in self._ledger.state.datasets and self._continues_in_order(hello, spec):
             spec = self.as_stored(spec._replace(dataset=hello.data.dataset, shards=None))
         bookmark = ""
         if spec.dataset not in self._ledger.state.datasets:
@@ -266,10 +260,14 @@ class Distribution:
             dataset=name, shards=spec.shards._replace(digest=digest_of(spec.shards.keys), components=())
         )
 
-    def _has_few_files(self, spec: DataSpec) -> bool:
-        """Return whether the readers would share the files of a stream, which makes reading it in order no worse."""
-        if spec.shards is None:
+    def _continues_in_order(self, hello: ms.Hello, spec: DataSpec) -> bool:
+        """Return whether a stream of files is read in the script's order, in which its checkpoint has a position."""
+        if spec.shards is None or not spec.start or hello.bookmark:
             return False
+        # A checkpoint of plain training does not say which files were read, so reading by file would repeat them.
+        if not hello.run_key and hello.num_shards is None:
+            return True
+        # If the readers would share the files, reading in order is no slower.
         num_readers = self._run_spec.config.expected_learners * spec.shards.num_readers
         return sum(map(len, spec.shards.keys)) // KEY_LENGTH < 2 * num_readers
 
