@@ -23,7 +23,7 @@ echo "$(hostname -f):$port" > "$RUN_DIR.address" # for the learners
 code=0
 srun --cpus-per-task="$SLURM_CPUS_PER_TASK" hf-diloco syncer --listen "0.0.0.0:$port" --run-dir "$RUN_DIR" \
     --expected-learners 4 "$@" || code=$?
-# Exit code 78 means that the run has finished without the data of a site.
+# Exit code 78 means that the run has finished with an incomplete model.
 if [ "$code" -eq 0 ] || [ "$code" -eq 78 ]; then
     touch "$RUN_DIR.ended" # for learners that are still queued
     exit "$code"

@@ -46,7 +46,7 @@ class RunResult:
         model_is_stale: Whether the run is unfinished and `model_dir` still contains the model from an earlier launch.
         resumable: Whether the run is unfinished and has a checkpoint to resume from.
         local_saves: Paths to which the script saved a learner's local parameters instead of the global model.
-        lacks_data: Whether the run finished without some or all of a site's data.
+        is_incomplete: Whether the run finished without some or all of a site's data, or with outdated buffers.
     """
 
     finished: bool
@@ -56,12 +56,12 @@ class RunResult:
     failed_syncers: dict[int, int] = field(default_factory=dict)
     model_is_stale: bool = False
     local_saves: tuple[str, ...] = ()
-    lacks_data: bool = False
+    is_incomplete: bool = False
 
     @property
     def ok(self) -> bool:
-        """Whether the run finished with the data of every site, and no learner failed."""
-        return self.finished and not (self.failed_learners or self.lacks_data)
+        """Whether the run finished with a complete model, and no learner failed."""
+        return self.finished and not (self.failed_learners or self.is_incomplete)
 
 
 def progress_lines(result: RunResult, status: Status, seconds: float) -> list[str]:

@@ -35,7 +35,7 @@ from hf_diloco.syncer.monitoring.formatting import num_skipped, shorter, start_g
 from hf_diloco.syncer.monitoring.learner_messages import LearnerMessages
 from hf_diloco.syncer.monitoring.notices import Notices
 from hf_diloco.syncer.monitoring.result import selection_lines
-from hf_diloco.syncer.status.findings import lacks_data
+from hf_diloco.syncer.status.findings import is_incomplete
 
 SYNCER_GRACE_SECONDS = 300.0  # without progress, while it writes and uploads a checkpoint and the model
 _REPORT_START_EVERY_SECONDS = 60.0
@@ -390,7 +390,7 @@ class Supervisor(abc.ABC):
             model_dir=self.directory.model if self.directory.model.is_dir() else None,
             local_saves=tuple(dict.fromkeys(path for one in self.learners for path in one.process.local_saves())),
             resumable=not finished and self.directory.has_checkpoints,
-            lacks_data=finished and lacks_data(self.directory.load_status()),
+            is_incomplete=finished and is_incomplete(self.directory.load_status()),
         )
 
     def _summarize(self, result: RunResult, seconds: float) -> None:

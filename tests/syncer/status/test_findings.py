@@ -12,7 +12,7 @@ from hf_diloco.cli.app import make_app
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines
 from hf_diloco.storage.status_file import LearnerStatus, Status, write_status
-from hf_diloco.syncer.status.findings import lacks_data, left_out_lines, payoff_lines
+from hf_diloco.syncer.status.findings import is_incomplete, left_out_lines, payoff_lines
 from hf_diloco.syncer.status.run_clock import RunClock
 from hf_diloco.tools.report.page import page
 from hf_diloco.tools.report.timeline import Timeline
@@ -57,9 +57,18 @@ def test_unread_examples_are_left_out_only_in_a_finished_run_by_epochs():
     assert not left_out_lines(status_of(coverage=two_datasets(1500)))
 
 
-@pytest.mark.parametrize(("num_trained", "stopped_early", "code"), [(0, False, 78), (0, True, 0), (2000, False, 0)])
-def test_syncer_fails_if_the_run_has_left_out_a_site(tmp_path, monkeypatch, num_trained, stopped_early, code):
-    status = status_of(coverage=two_datasets(num_trained), total_epochs=1, stopped_early=stopped_early)
+@pytest.mark.parametrize(
+    ("num_trained", "changes", "code"),
+    [
+        (0, {}, 78),
+        (0, {"stopped_early": True}, 0),
+        (2000, {}, 0),
+        (2000, {"outdated_tensors": {"ema": 0}}, 78),
+        (2000, {"outdated_tensors": {"ema": 0}, "stopped_early": True}, 78),
+    ],
+)
+def test_syncer_fails_if_the_model_is_incomplete(tmp_path, monkeypatch, num_trained, changes, code):
+    status = status_of(coverage=two_datasets(num_trained), total_epochs=1, **changes)
 
     def serve(service, config, directory, *_, **__):
         write_status(directory.status, status.to_dict())
@@ -68,7 +77,7 @@ def test_syncer_fails_if_the_run_has_left_out_a_site(tmp_path, monkeypatch, num_
     monkeypatch.setattr("hf_diloco.cli.commands.syncer._serve", serve)
     arguments = ["syncer", "--listen", "127.0.0.1:0", "--run-dir", str(tmp_path / "run")]
     assert CliRunner().invoke(make_app(), arguments).exit_code == code
-    assert replace(FINISHED, lacks_data=lacks_data(status)).ok == (code == 0)
+    assert replace(FINISHED, is_incomplete=is_incomplete(status)).ok == (code == 0)
 
 
 def test_payoff_of_one_learner_of_many_and_of_an_earlier_release():

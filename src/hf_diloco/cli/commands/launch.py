@@ -95,7 +95,7 @@ def launch(
     options before SCRIPT: everything after it is passed to the script, with {learner_id} replaced by each learner's id.
 
     Ctrl-C or SIGTERM stops the run gracefully and saves the global model. A second Ctrl-C kills the learners. The exit
-    code is 0 if the run finished with the data of every site and no learner failed permanently, 78 if it did not finish
+    code is 0 if the run finished with a complete model and no learner failed permanently, 78 if it did not finish
     and a learner exited with 78, and 1 otherwise.
     """
     command = options.script_command(script, script_args, module)

@@ -28,6 +28,7 @@ from hf_diloco.cli.options import (
 )
 from hf_diloco.config import split_address
 from hf_diloco.core.factories import factory_names
+from hf_diloco.core.quality_warnings import outdated_tensors_warning
 from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.epochs import store_epochs
@@ -48,7 +49,7 @@ from hf_diloco.syncer.monitoring.formatting import shorter
 from hf_diloco.syncer.monitoring.metrics import serve
 from hf_diloco.syncer.monitoring.result import selection_lines
 from hf_diloco.syncer.monitoring.tracking import Tracking
-from hf_diloco.syncer.status.findings import lacks_data, left_out_lines
+from hf_diloco.syncer.status.findings import is_incomplete, left_out_lines
 
 if TYPE_CHECKING:
     from hf_diloco.syncer.service import Syncer
@@ -98,7 +99,7 @@ def syncer(
 
     When training ends, the syncer writes the global model to DIR/model and exits. After Ctrl-C or SIGTERM, it saves
     the current model and exits with code 1, and the learners keep training. `hf-diloco stop` stops them too. A run
-    that has finished without a site's data exits with 78.
+    that has finished without a site's data, or with outdated buffers, exits with 78.
 
     To resume after a stop or a crash, run the same command again. Running learners reconnect automatically. With
     --mirror, the command also resumes the run on another host.
@@ -160,7 +161,7 @@ def syncer(
             finished = _serve(service, config, directory, display, tracking, extend=extend)
     if not finished:
         raise typer.Exit(stopped_exit_code)
-    if lacks_data(directory.load_status()):
+    if is_incomplete(directory.load_status()):
         raise typer.Exit(left_out_exit_code)
 
 
@@ -190,7 +191,8 @@ def _serve(
     if service.has_ended and not config.linger_seconds and not extend:
         display.message(f"The run in {directory.path} has ended; its global model is in {directory.model}")
         final = directory.load_status()
-        for line in (*left_out_lines(final), *selection_lines(final, directory.model)):
+        outdated = outdated_tensors_warning(final.outdated_tensors)
+        for line in filter(None, [*left_out_lines(final), outdated, *selection_lines(final, directory.model)]):
             display.message(line)
         display.message("To train it further, pass --extend. Unless it ended early, also raise its length.")
         display.message(_NEW_RUN)
