@@ -13,7 +13,7 @@ from in_process_world import RestartWorld, World, make_model, parameters, train,
 from support.children import DEADLINE_SECONDS, wait_until
 
 from hf_diloco import SyncerConfig
-from hf_diloco.errors import LearnerRefusedError
+from hf_diloco.errors import ConfigError, LearnerRefusedError
 from hf_diloco.protocol.messages import Version
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import archive_newer_checkpoints, latest_run
@@ -277,6 +277,25 @@ def test_deleted_run_files_are_detected(tmp_path: Path, what: str) -> None:
     assert isinstance(refused, LearnerRefusedError)
     world.syncer.stop()
     world.syncer_thread.join(DEADLINE_SECONDS)
+
+
+def test_run_without_checkpoints_keeps_its_model_and_resumes_from_a_backup(tmp_path: Path) -> None:
+    world = RestartWorld(tmp_path, num_fragments=2, sync_every=4, rollback_window_seconds=0)
+    train(world, 0, steps=8)
+    world.join()
+    world.directory.checkpoints.rename(tmp_path / "backup")
+    tape, num_merges = world.directory.tape.read_bytes(), len(world.tape("round"))
+    with pytest.raises(ConfigError, match="would replace its trained model"):
+        world.restart_syncer()
+    assert world.directory.tape.read_bytes() == tape
+
+    (tmp_path / "backup").rename(world.directory.checkpoints)
+    world.syncer = Syncer(SyncerConfig(**world.settings), world.hub, world.directory, may_extend=True)
+    world.syncer_thread = world.start(world.syncer.run)
+    train(world, 0, steps=16)
+    world.join()
+    assert len(world.tape("recovered")) == 1
+    assert len(world.tape("round")) > num_merges
 
 
 def test_syncer_restored_from_old_backup_rejects_learners_ahead_of_it(tmp_path: Path) -> None:

@@ -120,6 +120,12 @@ class Resumption:
         for event in read_events(self._directory.tape) if self._directory.has_tape else ():
             num_merges += isinstance(event, events.Round)
             history.incarnation = event.incarnation if isinstance(event, events.Start) else history.incarnation
+        if num_merges and self._directory.model.is_dir():
+            raise ConfigError(
+                f"The run cannot resume, because {self._directory.checkpoints} is empty. Starting it again would "
+                f"replace its trained model in {self._directory.model}. Restore a checkpoint from a backup, or start "
+                "a new run from that model, with another --run-dir."
+            )
         with contextlib.suppress(OSError):  # the first checkpoint reports a full disk
             run_id = self._directory.read_or_make_run_id()
             # The checkpoints that learners have saved so far belong to the run that was lost.
