@@ -114,11 +114,13 @@ def late_learner(run, *, has_buffer=False, **arguments):
 
 @pytest.mark.parametrize(("has_buffer", "resumes"), [(False, False), (True, False), (False, True)])
 def test_copy_at_the_last_step_is_undone(run, caplog, has_buffer, resumes):
-    run, trainer = late_learner(run, has_buffer=has_buffer, eval_strategy="steps", eval_steps=1000)
+    intervals = {"eval_strategy": "steps", "eval_steps": 1000, "save_strategy": "steps", "save_steps": 1000}
+    run, trainer = late_learner(run, has_buffer=has_buffer, **intervals)
     swaps = SwapsInInitialWeights(trainer)
     run.train(trainer, resume_from_checkpoint=last_checkpoint(trainer.args.output_dir) if resumes else None)
     assert swaps.is_swapped
-    for tensors in exported(run), dict(trainer.model.state_dict()):
+    saved = load_file(f"{trainer.args.output_dir}/checkpoint-{trainer.state.global_step}/model.safetensors")
+    for tensors in exported(run), dict(trainer.model.state_dict()), saved:
         torch.testing.assert_close(tensors, swaps.other, rtol=0, atol=0.02 if has_buffer else 0)
     assert caplog.text.count(WARNING) == 1
 
@@ -218,6 +220,7 @@ def test_edits_are_saved_and_harmless_callbacks_cost_two_backups(run, caplog, mo
     backups, take = [], Backup.take
     monkeypatch.setattr(Backup, "take", lambda self: backups.append(take(self)))
     run, trainer = late_learner(run, eval_strategy="steps", eval_steps=2)
+    trainer.remove_callback(trainer.recorder)  # Its `on_train_begin` would cost a backup of its own.
     at_last_step(trainer, edit)
     run.train(trainer)
     assert not exported(run)["layers.0.weight"][::2].any()

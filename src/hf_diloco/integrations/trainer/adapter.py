@@ -503,6 +503,8 @@ class TrainerAdapter:
         unlink_checkpoints(self.trainer.args)
         self._evaluations.before_save()
         if self.member is not None:
+            if self.trainer.control.should_training_stop and not self._evaluations.is_swapped:
+                self._session.stale_copies.restore()  # For some frameworks, the last checkpoint is the result.
             saved_position(self.trainer.state).update(checkpoint_position(self.member))
         self._evaluations.save_checkpoint(partial(original, *args, **kwargs))
 

@@ -1,7 +1,7 @@
 """Keeps a callback's copy of the weights out of the run's model, if its process has joined mid-run.
 
 Such a copy, for example a moving average, has not followed the earlier steps, and may still be near the initial
-weights. A callback may swap it in for an evaluation. It is undone if it lasts until the learner's last upload.
+weights. A callback may swap it in for an evaluation. It is undone if it lasts until the last checkpoint or upload.
 
 Edits such as pruning are kept (see ``weight_edits``). Any other change, such as noise, is undone too, unless it spares
 some rows of each tensor, as a callback does that protects the embeddings of the old vocabulary.
@@ -65,6 +65,11 @@ class StaleCopies:
             self.release()
 
     def undo(self) -> None:
+        """Call :meth:`restore`, and then :meth:`release`."""
+        self.restore()
+        self.release()
+
+    def restore(self) -> None:
         """Restore the model and warn, if it still holds the copy."""
         if self._has_backup and self._holds_copy():
             self._backup.restore()
@@ -72,11 +77,10 @@ class StaleCopies:
                 logger.warning(
                     "%s A callback has replaced the weights, for example by their moving average. This process joined "
                     "at step %d, so the new weights may lack most of the training. The change is undone, but the last "
-                    "evaluation and checkpoint may have it.",
+                    "evaluation may have measured it.",
                     self._member,
                     self._joined_at,
                 )
-        self.release()
 
     def release(self) -> None:
         """Delete the backup. Call this before the weights can change for another reason."""
