@@ -14,7 +14,8 @@ from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoCallback, last_checkpoint
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.integrations.shared.saving.results import RECORD, Result, adopt_weights, locked, priority, staged
+from hf_diloco.integrations.shared.saving import results
+from hf_diloco.integrations.shared.saving.results import RECORD, Result, adopt_weights, priority, staged
 from hf_diloco.integrations.shared.saving.saves import SaveGuard
 from hf_diloco.integrations.shared.shutdown import Shutdown
 from hf_diloco.integrations.trainer.saving.directories import REPLAY_OUTPUTS
@@ -308,19 +309,18 @@ def test_only_chosen_learner_uploads_if_scores_tie_or_output_dirs_differ(tmp_pat
     assert_same(uploaded, trainers[0].model.state_dict())
 
 
-@pytest.mark.timeout(60)
-def test_wait_for_another_upload_follows_the_save_and_is_limited(tmp_path, scripted, hub, monkeypatch):
+def test_upload_waits_for_its_turn_after_the_save(tmp_path, scripted, hub, monkeypatch):
+    def flock(descriptor, operation):
+        if os.path.samefile(descriptor, lock):
+            events.append((operation, len(hub.uploads)))
+
     (trainer,) = finished_learners([tmp_path], scripted, [0.5], ddp_timeout=0)
-    events = []
-    monkeypatch.setattr(trainer, "_save", lambda *args, save=trainer._save: (events.append("save"), save(*args)))
-    monkeypatch.setattr(
-        "hf_diloco.integrations.shared.saving.results.logger.warning", lambda *_: events.append("timeout")
-    )
-    lock = tmp_path / "out" / ".hf-diloco-upload.lock"
+    events, lock = [], tmp_path / "out" / ".hf-diloco-upload.lock"
     lock.touch()
-    with locked(lock):
-        trainer.push_to_hub()
-    assert events == ["save", "save", "timeout"]  # with FSDP, the other ranks take part in each save
+    monkeypatch.setattr(trainer, "_save", lambda *args, save=trainer._save: (events.append("save"), save(*args)))
+    monkeypatch.setattr(results, "fcntl", SimpleNamespace(flock=flock, LOCK_EX="blocking"))
+    trainer.push_to_hub()
+    assert events == ["save", "save", ("blocking", 0)]  # with FSDP, the other ranks take part in each save
     assert len(hub.uploads) == 1
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import filecmp
 import logging
-import math
 import os
 import re
 import shutil
@@ -29,7 +28,6 @@ logger = logging.getLogger(__name__)
 RECORD = ".hf-diloco-results.json"
 WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors(\.index\.json)?")  # the files of one model
 WEIGHT_KEYS = {"model.safetensors", "adapter_model.safetensors"}  # in the record, where shards share one key
-_LOCK_POLL_SECONDS = 0.1
 
 Priority = tuple[int, float]
 
@@ -218,25 +216,11 @@ def replacing(path: Path) -> Iterator[Path]:
 
 
 @contextlib.contextmanager
-def locked(path: Path, timeout_seconds: float = math.inf) -> Iterator[None]:
-    """Hold an exclusive lock on a file or directory, unless the wait times out or the file system cannot lock."""
+def locked(path: Path) -> Iterator[None]:
+    """Hold an exclusive lock on a file or directory, unless the file system cannot lock."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
             descriptor = os.open(path, os.O_RDONLY)
             stack.callback(os.close, descriptor)
-            if not _lock(descriptor, timeout_seconds):
-                logger.warning("%s is still locked after %g s. Continuing without the lock.", path, timeout_seconds)
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
-
-
-def _lock(descriptor: int, timeout_seconds: float) -> bool:
-    deadline = time.monotonic() + timeout_seconds
-    while True:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | (fcntl.LOCK_NB if math.isfinite(deadline) else 0))
-        except BlockingIOError:
-            if time.monotonic() >= deadline:
-                return False
-            time.sleep(_LOCK_POLL_SECONDS)
-        else:
-            return True

@@ -7,12 +7,8 @@ With `load_best_model_at_end=True`, the uploading learner takes the best model t
 uploads, even if another learner found that model.
 
 At the end of the run, the syncer chooses the learner that uploads, also if the scripts have stopped early. Nothing is
-uploaded if that learner fails. In the following cases, several learners may upload, and the last upload replaces the
-earlier ones even if its model is worse:
-
-- The script calls `push_to_hub(blocking=False)`.
-- One learner's upload keeps another learner waiting for more than half of `ddp_timeout`, an option of
-  `TrainingArguments`. The waiting learner then starts its own upload anyway.
+uploaded if that learner fails. A learner with a better model waits for that upload and then replaces it. With
+`push_to_hub(blocking=False)` it cannot wait, so the two uploads may arrive in either order.
 """
 
 from __future__ import annotations
@@ -126,8 +122,7 @@ class HubUpload:
         lock = self._own.parent / _UPLOAD_LOCK
         lock.touch()
         logger.info("Waiting for the uploads of other learners, if any.")
-        # Meanwhile, the other ranks may be waiting in the script's next collective.
-        with locked(lock, self._args.ddp_timeout / 2):
+        with locked(lock):
             for directory in {name.parent for name in result_files(self._own) if name.suffix == ".safetensors"}:
                 if (self._own.parent / directory).is_dir():
                     adopt_weights(self._own / directory, self._own.parent / directory, self._result)
