@@ -12,7 +12,7 @@ from transformers import TrainerCallback
 from transformers.integrations import TensorBoardCallback
 
 from hf_diloco import DiLoCoCallback
-from hf_diloco.errors import ConfigError, LearnerRefusedError
+from hf_diloco.errors import ConfigError, DiLoCoError, LearnerRefusedError
 from hf_diloco.integrations.shared.position import GONE_BACK, keep_copy, keep_unmerged, start_position
 from hf_diloco.protocol.ancestry import Ancestry, Fork
 from hf_diloco.protocol.data_records import DataSpec
@@ -90,6 +90,17 @@ def test_checkpoints_of_another_run_outlast_saving_and_rotation(tmp_path, script
     train(tmp_path, resume=resume, save_total_limit=1)
     assert len(list(own.glob("checkpoint-*"))) == 1
     assert sorted(path.read_bytes() for path in own.glob(f"{GONE_BACK}/*/*")) == before
+
+
+def test_checkpoint_of_another_run_that_cannot_be_set_aside_is_not_overwritten(tmp_path, scripted):
+    scripted.run_key, scripted.ends_at = "a/0/100", 2
+    own = Path(train(tmp_path).args.output_dir)
+    (own / GONE_BACK).touch()  # A file takes the place of the directory.
+    scripted.run_key, scripted.ancestry, scripted.starts_at = "b/0/100", Ancestry("b"), 0
+    with pytest.raises(DiLoCoError, match=r"checkpoint-2 is not part of this run.* Move it elsewhere"):
+        train(tmp_path)
+    (own / "checkpoint-2").rename(tmp_path / "elsewhere")
+    assert train(tmp_path).state.global_step == 2
 
 
 @pytest.mark.parametrize("saved_by", ["learner-2", "learner-0"], ids=["same id", "other id"])

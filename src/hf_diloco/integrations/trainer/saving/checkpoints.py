@@ -132,6 +132,7 @@ def protect_checkpoints(trainer: Trainer, member: Membership) -> None:
 
     Raises:
         ConfigError: The output directory holds checkpoints of the run that this one was branched from.
+        DiLoCoError: A checkpoint of another history can be neither moved nor copied.
     """
     state = trainer.state
     own = Path(trainer.args.output_dir or ".")
@@ -151,7 +152,10 @@ def protect_checkpoints(trainer: Trainer, member: Membership) -> None:
                 set_aside(checkpoint, checkpoint, relation)
         except OSError as error:
             if checkpoint.exists():  # else another node has moved it
-                logger.warning("%s is not part of this run, and could not be set aside: %s", checkpoint, error)
+                raise DiLoCoError(
+                    f"{checkpoint} is not part of this run, and could not be set aside: {error}. Trainer could "
+                    "overwrite or delete it. Move it elsewhere, or choose another output directory."
+                ) from error
     if relation_of(saved_position(state), member) in (Relation.UNDONE, Relation.PARENT):
         state.best_metric = state.best_global_step = state.best_model_checkpoint = None  # not a model of this history
 
@@ -186,7 +190,8 @@ def keep_best(trainer: Trainer) -> None:
         replace_directory(aside, target)
     elif trainer.args.should_save:
         warnings.warn(
-            "The best global model was not saved. With FSDP, set fsdp_state_dict_type to FULL_STATE_DICT.",
+            f"Trainer.save_model wrote nothing to {target}, so only the syncer keeps the best global model. With FSDP, "
+            "set fsdp_state_dict_type to FULL_STATE_DICT.",
             DiLoCoWarning,
             stacklevel=2,
         )
