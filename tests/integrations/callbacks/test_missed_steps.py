@@ -24,6 +24,7 @@ from hf_diloco.integrations.trainer.callbacks.missed_steps import MAX_MISSED_STE
 from hf_diloco.integrations.trainer.callbacks.watched_step import Comparisons, WatchedStep
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.learner.model.stash import Stash
+from hf_diloco.learner.model.stored import Rows
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.status.incidents import incident_lines
 
@@ -278,6 +279,35 @@ def test_replayed_edit_is_undone_if_the_run_has_passed_its_step(steps, num_kept,
     assert model.bias.item() == 6
 
 
+class InitializesLayer(TrainerCallback):
+    def __init__(self, layer):
+        self.layer = layer
+
+    def on_train_begin(self, *args, **kwargs):
+        self.layer.weight.data.zero_()
+
+
+@pytest.mark.parametrize(("resumed_at", "expected"), [(0, 1), (30, 0)])
+def test_start_of_training_is_undone_unless_the_script_resumes(caplog, resumed_at, expected):
+    model = torch.nn.LayerNorm(1)
+    restart(InitializesLayer(model), model=model, resumed_at=resumed_at)
+    assert model.weight.item() == expected
+    assert ("InitializesLayer changes 'weight'" in caplog.text) == bool(expected)
+
+
+def test_start_of_training_stays_in_what_the_run_has_not_merged():
+    class FillsTeacher(InitializesLayer):
+        def on_train_begin(self, *args, **kwargs):
+            super().on_train_begin()
+            model.teacher.fill_(2)
+
+    model = torch.nn.LayerNorm(2)
+    model.teacher = torch.nn.Parameter(torch.zeros(1), requires_grad=False)
+    merged = SimpleNamespace(update=lambda: None, rows_without=lambda step: {"weight": [Rows(1, 2)]})
+    restart(FillsTeacher(model), model=model, merged=merged)
+    assert (model.weight.tolist(), model.teacher.item()) == ([1, 0], 2)
+
+
 def test_batches_of_a_replayed_step_share_one_copy_of_the_model(monkeypatch):
     class Edits(Asks):
         def on_substep_end(self, *args, **kwargs):
@@ -292,7 +322,7 @@ def test_batches_of_a_replayed_step_share_one_copy_of_the_model(monkeypatch):
     model.register_buffer("phase", torch.tensor(1j, dtype=torch.complex128))
     restart(callback, model=model)
     assert (model.bias.item(), model.mask.item()) == (0, False)
-    assert len(copied) == len(model.state_dict())
+    assert len(copied) == len(list(model.parameters())) + len(model.state_dict())  # for step 0, and for step 39
 
 
 def test_pruned_weights_stay_zero_through_the_repeated_first_step():
@@ -490,14 +520,18 @@ def test_callback_with_only_slots_is_replayed():
     assert callback.inner.seen == CASES["phase"][1]
 
 
-def test_new_process_does_not_reset_a_trained_layer_again(run):
+@pytest.mark.parametrize("step", [None, 0, 3], ids=["on_train_begin", "step 0", "step 3"])
+def test_new_process_does_not_reset_a_trained_layer_again(run, caplog, step):
     first = run()
     first.train(learner(first, 0, table(32), num_train_epochs=1))
     second = run(may_extend=True)
     trainer = learner(second, 0, table(32), num_train_epochs=2)
-    callback = Asks(lambda step: step == 3 and trainer.model.layers[2].weight.data.zero_())
+    layer = trainer.model.layers[2]
+    callback = (
+        InitializesLayer(layer) if step is None else Asks(lambda seen: seen == step and layer.weight.data.zero_())
+    )
     trainer.add_callback(callback)
     second.train(trainer)
-    assert 3 in callback.seen
+    assert (3 in callback.seen) if step == 3 else ("changes 'layers.2.weight'" in caplog.text)
     # Eight steps at a rate of at most 0.001 move no weight this far.
     torch.testing.assert_close(second.syncer.model()[0], first.syncer.model()[0], rtol=0, atol=0.02)

@@ -9,8 +9,9 @@ plain integer, and must not overwrite the results of step 10. Those events are r
 itself frozen a parameter. If a callback switches something on in a replayed step, such as a profiler, and waits for
 the end of a skipped step, it is switched off again.
 
-What a callback writes into the model in a replayed step is undone in the fragments that already have that step. Step 0
-is exempt: every callback sees it, also one that must mask pruned weights at each step.
+What a callback writes into the model in a replayed step is undone in the fragments that already have that step. The
+same holds for what it writes into trained weights in ``on_train_begin``, or in ``on_step_begin`` after testing for step
+0. The rest of step 0 is exempt: every callback sees it, also one that must mask pruned weights at each step.
 """
 
 from __future__ import annotations
@@ -106,6 +107,8 @@ class MissedSteps:
         self._trained = member.parameters.trainable.values()
         self._backup = Backup(member.parameters.run_tensors)
         hooks.callback(self._backup.close)
+        self._start_backup = Backup(lambda: member.parameters.stored)
+        hooks.callback(self._start_backup.close)
         self._freezers: set[int] = set()
         self._keys: dict[int, _Key] = {}
         self._catch_ups: dict[_Key, CatchUp] = {}
@@ -114,8 +117,9 @@ class MissedSteps:
         self._has_begun = False
         # Trainer is in the middle of `on_train_begin`, so that event does not pass through `deliver`.
         self._first_hooks = hooks.enter_context(Hooks())
-        for callback in filter(acts_on_steps, handler.callbacks):
-            self._watch_train_begin(callback)
+        for callback in handler.callbacks:
+            if is_own_code(callback.on_train_begin):
+                self._watch_train_begin(callback)
 
     @property
     def doubtful_callbacks(self) -> list[str]:
@@ -134,6 +138,7 @@ class MissedSteps:
         self._comparisons.clear()
         self._switched_on.clear()
         self._backup.close()
+        self._start_backup.close()
         for catch_up in self._catch_ups.values():
             if not catch_up.is_done:
                 catch_up.advance(trainer_step)
@@ -175,6 +180,9 @@ class MissedSteps:
             count = catch_up.step + num_ended
         # This covers all events, because `on_step_begin` may only set a flag for a later one.
         may_repeat_edit = is_behind and _has_own_code(callback, event)
+        repeats_start = is_first_event and count == 0 and _has_own_code(callback, event)
+        if repeats_start:
+            self._start_backup.take()
         asked = Comparisons()
         with self._undoing_edits(catch_up.step, event) if may_repeat_edit else nullcontext():
             # A callback is most likely to store the count of the step that it has waited for, so that is a plain int.
@@ -187,6 +195,8 @@ class MissedSteps:
             else:
                 # The run has continued beyond an awaited step, for example because the user has resumed it.
                 send(count, may_stop=not catch_up.is_awaited)
+        if repeats_start and 0 in asked.equal:
+            self._undo_repeated_start(callback)
         if asked.is_incomplete:
             asked.equal.update(step - num_ended for step in _listed_steps(callback))
         comparisons.equal |= asked.equal
@@ -223,6 +233,16 @@ class MissedSteps:
         kept = self._merged.rows_without(step)
         return self._backup.undoing_writes(is_frequent=event == "on_substep_end", kept=kept)
 
+    def _undo_repeated_start(self, callback: TrainerCallback) -> None:
+        """Restore the trained weights, which already have what the callback did when the run began."""
+        name = next((name for name, _, _ in self._start_backup.changes(self._member.parameters.shapes)), None)
+        if name is None:
+            return
+        self._start_backup.restore(trusts_checksums=True, kept=self._merged.rows_without(0))
+        if is_first_rank():
+            text = "%s The callback %s changes %r as at the start of the run. The run's trained weights are restored."
+            logger.warning(text, self._member, type(callback).__name__, name)
+
     def _watch_train_begin(self, callback: TrainerCallback) -> None:
         """Hook the event in the instance's dictionary, because a callback may refuse or forward assignments."""
         attributes, original = attributes_of(callback), callback.on_train_begin
@@ -236,8 +256,14 @@ class MissedSteps:
 
         def on_train_begin(*args: Any, **kwargs: Any) -> Any:
             unhook()  # The callback may copy or store its attributes.
+            repeats_start = 0 in self._skipped
+            if repeats_start:
+                self._start_backup.take()
             with self._noting_freezes(callback):
-                return original(*args, **kwargs)
+                control = original(*args, **kwargs)
+            if repeats_start:
+                self._undo_repeated_start(callback)
+            return control
 
         attributes["on_train_begin"] = on_train_begin
         self._first_hooks.callback(unhook)
