@@ -101,19 +101,6 @@ def check_scheduler(scheduler: Any) -> None:
         )
 
 
-def warn_if_stuck(scheduler: Any, *, stacklevel: int) -> bool:
-    """Warn and return True if the scheduler is of an unknown kind, which cannot be moved to the run's step."""
-    if scheduler is None or num_steps(scheduler) is not None:
-        return False
-    warnings.warn(
-        f"{type(scheduler).__name__} is not a PyTorch scheduler, so it follows this learner's own steps and not the "
-        "run's. Use a scheduler such as LambdaLR.",
-        DiLoCoWarning,
-        stacklevel=stacklevel + 1,
-    )
-    return True
-
-
 def warn_of_length(own_steps: int, run_steps: int, *, stacklevel: int) -> None:
     """Warn if the length of the learning rate schedule differs from the length of the run."""
     if abs(own_steps - run_steps) <= LENGTH_TOLERANCE * run_steps:

@@ -26,7 +26,6 @@ from hf_diloco.integrations.shared.overrides import Hooks, Override, temporarily
 from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
 from hf_diloco.integrations.shared.saving.missed_training import MissedTraining
 from hf_diloco.integrations.shared.saving.rescue import saving_on_failure
-from hf_diloco.integrations.shared.schedules import warn_if_stuck
 from hf_diloco.integrations.trainer.callbacks.missed_steps import MissedSteps
 from hf_diloco.integrations.trainer.console import Console
 from hf_diloco.integrations.trainer.data import UnboundedEpochs, may_run_out_unevenly, trainer_source
@@ -87,7 +86,6 @@ class TrainerAdapter:
         self._decision = Decision.CONTINUE  # until it has been carried out
         self._evaluations = Evaluations(trainer)
         self._console = Console()
-        self._has_warned_of_schedule = False
         self._ended_with_global: bool | None = None  # None until train() has ended
         self._used_patches: set[str] = set()
         check_call(Trainer, "_save_checkpoint", trainer.model, None)  # on preemption
@@ -150,8 +148,6 @@ class TrainerAdapter:
         if state.global_step:
             self._skip_missed_steps()
         self._console.begin(trainer, member.position.share_of_steps, member.position.num_run_steps)
-        if not self._has_warned_of_schedule:
-            self._has_warned_of_schedule = warn_if_stuck(objects.get("lr_scheduler"), stacklevel=3)
         put_first(trainer, cast(TrainerCallback, callback()))
         self._outputs = Outputs.begin(trainer, member.learner.run_key, missed)
 
