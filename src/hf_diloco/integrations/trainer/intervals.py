@@ -18,9 +18,11 @@ class Intervals:
     of the recipe's last step wait for the final model, which a learner may receive a few steps later.
     """
 
-    def __init__(self, position: Position, own_step: int) -> None:
+    def __init__(self, position: Position, own_step: int, num_to_skip: int) -> None:
         self._position = position
-        self._reached = position.named_step(own_step)
+        # After a restart, the count may jump over an interval's end that neither the run nor a checkpoint has reached.
+        last_taken = max(position.named_step(own_step), position.run_step)
+        self._reached = min(position.named_step(own_step + num_to_skip), last_taken)
 
     def corrections(self, trainer: Trainer, num_to_skip: int) -> dict[str, bool]:
         """Return the flags of ``trainer.control`` that must change after a step other than Trainer's last."""

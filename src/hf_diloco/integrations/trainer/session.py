@@ -89,7 +89,7 @@ class TrainerSession:
         self.num_tokens_seen = state.num_input_tokens_seen  # after the last completed step
         self.num_to_skip = num_steps_to_skip(member, state.global_step, has_epoch_limit=not ends_epochs)
         self.num_skipped = 0
-        self.intervals = Intervals(member.position, state.global_step + self.num_to_skip)
+        self.intervals = Intervals(member.position, state.global_step, self.num_to_skip)
         self.has_work = True  # The run has another step for this learner.
         self.has_loaded_best = False
         self.data = TrainerData(trainer, member, hooks, ends_epochs=ends_epochs) if feed else None
