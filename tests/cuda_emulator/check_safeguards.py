@@ -95,6 +95,16 @@ def test_full_device_is_read_in_pieces(shape, monkeypatch):
     assert torch.equal(snapshots.Snapshots().take(values, [(values, source)]).result(), expected.float())
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_contiguous_tensor_is_read_without_device_memory(dtype, monkeypatch):
+    expected = torch.arange(251.0)
+    source = expected.to(dtype).to(test_transfers.DEVICE)
+    values = torch.empty(expected.shape, pin_memory=True)
+    monkeypatch.setattr(operators, "free_bytes", 0)
+    monkeypatch.setattr(torch.Tensor, "to", Mock(side_effect=torch.OutOfMemoryError))
+    assert torch.equal(snapshots.Snapshots().take(values, [(values, source)]).result(), expected)
+
+
 def test_mixing_devices_raises():
     values = torch.ones(3, device="cuda:0")
     for other in ("cpu", "cuda:1"):

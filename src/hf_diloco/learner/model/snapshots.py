@@ -76,10 +76,11 @@ class Snapshots:
 def _download_in_pieces(target: Tensor, source: Tensor) -> None:
     """Copy a tensor on the current stream, with little device memory.
 
-    For another dtype or a source that is not contiguous, PyTorch first makes a temporary copy on the device.
+    For a source that is not contiguous, PyTorch first makes a temporary copy on the device. It does the same for
+    another dtype, unless the copy is blocking.
     """
     if source.numel() <= _PIECE_SIZE:
-        target.copy_(source.detach(), non_blocking=True)
+        target.copy_(source.detach(), non_blocking=target.dtype == source.dtype)
     elif len(source) == 1:
         _download_in_pieces(target[0], source[0])
     else:
