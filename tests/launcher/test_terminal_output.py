@@ -98,7 +98,7 @@ def test_healthy_day_prints_at_most_500_lines_of_120_columns(output_of, eval_eve
     assert max(map(len, lines)) <= 120
     assert output.count("none yet") == (eval_every is None)
     assert not [text for text in (" -,", "of -", "late", "restart", "failed", "Stopping") if text in output]
-    unknown = "Evaluation loss of the saved model: unknown, because it was not evaluated or its loss was not finite"
+    unknown = "Evaluation loss of the saved model: unknown, because it was not measured or not finite"
     unknown += " (2.0000 at step 86,400)"
     assert lines[-7 if eval_every else -6 :] == [
         "The run has finished after 1 day, 0:01:00: step 86,400 of 86,400",

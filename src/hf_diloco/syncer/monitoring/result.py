@@ -19,7 +19,7 @@ def saved_loss_line(status: Status) -> str:
         return f"Evaluation loss of the {which} model: {status.saved_model_loss:.4f}"
     if not status.eval_every:
         return ""
-    line = f"Evaluation loss of the {which} model: unknown, because it was not evaluated or its loss was not finite"
+    line = f"Evaluation loss of the {which} model: unknown, because it was not measured or not finite"
     if status.evaluations:
         step, last = status.evaluations[-1]
         line += f" ({loss(last)} at {step_at(step, status)})"
