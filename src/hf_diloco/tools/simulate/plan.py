@@ -359,8 +359,8 @@ class Needs:
         # Transfers slow the merges down once they need more than the time that merges leave free.
         free_seconds = (1 - USABLE_SHARE) * self.sync_every * step_seconds / self._num_fragments / self.shard_fraction
         update_seconds = self.num_learners * size * cost.update + max(self.cpu_seconds(cpu).transfer - free_seconds, 0)
-        block_rows, plan = 0.0, None
-        # The run judges by a plain merge first, and then by one with the blocks that it has chosen.
+        # A run from scratch judges by a merge of the smallest blocks first, and then by those that it has chosen.
+        block_rows, plan = self._width / block_counts(self._width)[-1], None
         for _ in range(1 + len(block_counts(self._width))):
             merge_seconds = size * (cost.step + cpu.whitening_cost(block_rows))
             times = [MergeTime(update_seconds, merge_seconds, block_rows)]
