@@ -2,7 +2,7 @@
 
     python benchmarks/quality/grid.py                        # trains what is missing, and prints the report
     python benchmarks/quality/grid.py --cells "*-16" head --seeds fresh
-    python benchmarks/quality/grid.py --report --compare 0.13.0/4
+    python benchmarks/quality/grid.py --report --compare 0.14.0/5
 
 Each cell compares a fleet with one machine, or with data-parallel training. The models stand for 1 B parameters, and
 every merge gets the share of a matrix that it would get at that size. A result is stored as soon as its run ends, under

@@ -18,14 +18,15 @@ from race import parse_options, race, stored_run  # noqa: E402
 from race_results import Result  # noqa: E402
 from race_scenario import FAST, SLOW, VERY_SLOW  # noqa: E402
 from runner.cells import CELLS  # noqa: E402
-from runner.published import ALONE, LONG_FLEETS, RATE_CURVES, fresh_records, record_of, single_machines  # noqa: E402
+from runner.published import LONG_FLEETS, RATE_CURVES, fresh_records, long_record, single_machines  # noqa: E402
 
+ALONE = "One machine"
 TITLES = {FAST: "Unlimited links", SLOW: "100 Mbit/s, 50 ms", VERY_SLOW: "1 Mbit/s, 50 ms, no kills"}
 # These colors are readable on light and dark pages.
 TEXT_COLOR, KILL_COLOR = "#768390", "#ef4444"
 COLORS = {"DDP": "#768390", "torchft, every step": "#8b5cf6", "torchft, DiLoCo": "#f59e0b", "hf-diloco": "#14b8a6"}
 CURVE_COLORS = ("#768390", "#14b8a6", "#f59e0b")  # for one machine, and then the fleets
-LONG_STYLES = ((":", "#768390"), ("-", "#768390"), ("-", "#14b8a6"), ("-", "#f59e0b"), ("-", "#8b5cf6"))
+LONG_STYLES = (("-", "#768390"), (":", "#768390"), ("-", "#14b8a6"), ("-", "#f59e0b"), ("-", "#8b5cf6"))
 MAX_PERCENT = 105
 SHOWN_LOSSES = (3.2, 4.0)  # The first losses are left out, so that the final ones can be told apart.
 
@@ -74,7 +75,7 @@ def draw_race(results: list[Result]) -> plt.Figure:
 def draw_curves() -> plt.Figure:
     """Return a figure with the held-out loss of the long runs. A dot marks the saved model."""
     figure, axis = plt.subplots(figsize=(7.5, 4), layout="constrained")
-    runs = single_machines() | {name: record_of(cell).measures for cell, name in LONG_FLEETS.items()}
+    runs = single_machines() | {name: long_record(cell).measures for cell, name in LONG_FLEETS.items()}
     for (name, run), (style, color) in zip(runs.items(), LONG_STYLES, strict=True):
         seconds, losses = zip(*run.curve, (run.seconds, run.loss), strict=True)
         hours = [one / 3600 for one in seconds]

@@ -60,28 +60,29 @@ def test_docs_match_the_recorded_results(load):
         assert shown == {name: f"{table}\n" for name, table in tables.items()}
 
 
-def test_readme_compares_the_long_runs_with_the_better_single_machine(load):
+def percent(change):
+    return f"{100 * abs(change):.1f} % {'higher' if change > 0 else 'lower'}"
+
+
+def test_readme_compares_the_long_runs_with_their_controls(load):
     published = load("runner.published")
-    controls = published.single_machines()
-    for label, alone in controls.items():
+    for label, alone in published.single_machines().items():
         assert f"{label}: {alone.loss:.3f}" in html.unescape(read("docs/long-run.svg"))
-    best = min(controls.values(), key=lambda alone: alone.loss)
     for cell, label in published.LONG_FLEETS.items():
-        fleet = published.record_of(cell).measures
-        change, speedup = 100 * (fleet.loss / best.loss - 1), best.seconds_until(fleet.loss) / fleet.seconds
-        assert f"{label}: {fleet.loss:.3f}" in read("docs/long-run.svg")
-        assert f"| {abs(change):.1f} % {'higher' if change > 0 else 'lower'} | {speedup:.1f} |" in read("README.md")
+        record = published.long_record(cell)
+        assert f"{label}: {record.measures.loss:.3f}" in read("docs/long-run.svg")
+        assert f"| {percent(record.change)} | {published.speedup(record):.1f} |" in read("README.md")
 
 
 def test_readme_gives_the_fleets_and_the_worst_result_of_the_grid(load):
     published, cells = load("runner.published"), load("runner.cells")
-    measured = [cell for cell in cells.CELLS if published.fresh_records(cell)]
-    worst = max(measured, key=published.mean_change)
-    for cell in ("best", "best-16", "best-home", "best-undamped", worst):
-        change = 100 * published.mean_change(cell)
-        assert f"{abs(change):.1f} % {'higher' if change > 0 else 'lower'}" in read("README.md")
-    assert abs(published.mean_change("best-8")) < 0.001
-    assert f"{100 * published.record_of('larger-home').change:.1f} % higher" in read("README.md")
+    with_defaults = cells.CELLS.keys() - cells.GROUPS["algorithms"].keys() - cells.GROUPS["formats"].keys()
+    pretraining = [
+        cell for cell in with_defaults if any(not one.measures.score for one in published.fresh_records(cell))
+    ]
+    assert max(pretraining, key=published.mean_change) == "best-home"
+    for cell in ("best", "best-home", "best-16", "best-32", "best-undamped"):
+        assert percent(published.mean_change(cell)) in read("README.md")
 
 
 def test_plan_knows_in_which_cells_the_syncer_has_time_to_damp(load):
@@ -100,12 +101,13 @@ def test_plan_knows_in_which_cells_the_syncer_has_time_to_damp(load):
             syncer_mbit=math.inf,
         )
         needs = Needs({"all": (10**9,)}, job.config, job.num_machines, site=site)
-        # Some recipes need no damping, so a fleet has the time for it if any of its recipes was damped.
+        # Even a syncer that is too slow whitens the first merge, before it has measured one.
         fleet = job.num_machines, job.step_seconds, job.links, job.num_syncer_cores, job.config.damping
         planned[fleet] = needs.may_whiten and needs.whitening(cpu, site.step_seconds) is not None
-        found[fleet] = found.get(fleet, False) or any(record.measures.damped_share for record in records)
-    assert planned == found
-    assert [found[4, 3, "fast", num_cores, "auto"] for num_cores in (2, 1)] == [True, False]
+        found[fleet] = found.get(fleet, False) or any(record.measures.damped_share > 0.5 for record in records)
+    # One core just suffices for steps of 3 s, but not with the time for TLS, which only the plan counts.
+    assert planned == found | {(4, 3, "fast", 1, "auto"): False}
+    assert [found[4, step_seconds, "fast", 1, "auto"] for step_seconds in (3, 2)] == [True, False]
 
 
 def test_manual_shows_the_stored_result_of_the_whole_job():

@@ -141,16 +141,12 @@ def test_pages_show_every_timed_result_and_none_was_disturbed(race):
         assert result.overslept_seconds < 0.01 * result.entry.machine_seconds(result.seconds)
 
 
-def test_readme_shows_every_mode_of_every_system_on_every_link(race, scenario):
-    results = race.race(race.parse_options([]), race.stored_run)
-    readme = (BENCHMARKS.parent / "README.md").read_text("utf-8").replace("*", "")
-    for system in race.SYSTEMS.keys() - {"DDP, instant starts"}:
-        cells = [
-            f"{race.speedup(result, race.stored_run):.1f}" + " (extrapolated)" * result.is_extrapolated
-            for result in results
-            if result.entry.system == system
-        ]
-        (num_bytes,) = (
-            one.num_bytes for one in results if (one.entry.system, one.entry.links) == (system, scenario.SLOW)
-        )
-        assert f"{system} | {' | '.join(cells)} | {num_bytes / 1e9:.1f} |" in readme
+def test_readme_compares_with_the_best_peer(race, scenario):
+    speedups = {
+        result.entry.system: race.speedup(result, race.stored_run)
+        for result in race.race(race.parse_options([]), race.stored_run)
+        if result.entry.links == scenario.SLOW
+    }
+    ours, best_peer = speedups.pop("hf-diloco"), max(speedups.values())
+    text = f"{ours:.1f} times as fast. The best of torchft and elastic DDP was {best_peer:.1f} times as fast."
+    assert text in (BENCHMARKS.parent / "README.md").read_text("utf-8")

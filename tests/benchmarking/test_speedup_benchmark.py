@@ -40,7 +40,7 @@ def test_plan_shows_the_range_of_the_stored_results(load):
             of_tiny[row_of_plan(row.job, record.outcome)].append(round(efficiency, 2))
 
     of_larger = {row: [] for row in MEASURED_EFFICIENCIES}
-    for record in [*map(published.long_record, published.LONG_FLEETS), published.record_of("larger-home")]:
+    for record in map(published.long_record, [*published.LONG_FLEETS, "larger-home"]):
         efficiency = record.baseline.seconds_until(record.measures.loss) / record.measures.machine_seconds
         of_larger[row_of_plan(load("runner.cells").CELLS[record.cell].run, record.measures)].append(
             round(efficiency, 2)

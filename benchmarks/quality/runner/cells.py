@@ -206,6 +206,7 @@ GROUPS = {
         "third-4-cores": Cell(replace(_SHORT_STEPS, num_syncer_cores=4)),
         "third-2-cores": Cell(replace(_SHORT_STEPS, num_syncer_cores=2)),
         "third-1-core": Cell(replace(_SHORT_STEPS, num_syncer_cores=1)),
+        "third-too-slow": Cell(replace(_SHORT_STEPS, step_seconds=2, num_syncer_cores=1)),  # It cannot whiten.
         "best-1-core": Cell(replace(_SHORT_STEPS, recipe=_at(1), num_syncer_cores=1)),
         "best-undamped": Cell(_job(_at(1), damping="off")),
         "wide-8-undamped": Cell(replace(_WIDE_EIGHT, damping="off")),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import statistics
-from dataclasses import replace
 from pathlib import Path
 
 from workloads.tasks import TASKS
@@ -16,12 +15,10 @@ from runner.tables import markdown, update_page
 
 PAGE = Path(__file__).parents[3] / "docs" / "quality.md"
 GUIDE = Path(__file__).parents[1] / "README.md"
-RULE, PREVIOUS_RULE = "0.14.0/5", "0.13.0/4"
-SHORT_RULE = "0.15.0/5"  # The short recipes depend on the division of the device batch, which this release has added.
+RULE, PREVIOUS_RULE = "0.15.0/6", "0.14.0/5"
 FRESH_SEEDS = (201, 202, 203)
-LONG_SEED = 301  # The group "pythia" has only this one, on which nothing was tuned.
+LONG_SEEDS = (301, 302)  # Each cell of the group "pythia" has one of these, on which it was not tuned.
 LARGER_SEED = 101  # The group "larger" has only this one, on which release 0.12.0 was tuned.
-ALONE, CONTROL = "One machine", "One machine with the fleets' β₂"
 LONG_FLEETS = {
     "pythia-spot": "Four spot machines, 200 Mbit/s",
     "pythia-home": "Four homes, 20/100 Mbit/s",
@@ -49,7 +46,7 @@ SYNCERS = {
     "third-short-steps": "16 cores, whole matrices",
     "third-4-cores": "4 cores, halves",
     "third-2-cores": "2 cores, quarters",
-    "third-1-core": "1 core, no damping",
+    "third-1-core": "1 core, quarters at a longer interval",
 }
 SHORT = {"short-without-accumulation": "No accumulation", "short-with-accumulation": "An accumulation of 3"}
 ALGORITHMS = {
@@ -73,26 +70,28 @@ RATE_CURVES = {
 }
 
 
-def record_of(cell: str) -> Record:
-    """Return the run of a long cell, which has only one seed."""
-    (record,) = newest(Results(RESULTS), cell, RULE, [LONG_SEED, LARGER_SEED])
+def long_record(cell: str) -> Record:
+    """Return the run of a long cell, which has only one seed. It has the previous rule until it is repeated."""
+    results, seeds = Results(RESULTS), [*LONG_SEEDS, LARGER_SEED]
+    (record,) = newest(results, cell, RULE, seeds) or newest(results, cell, PREVIOUS_RULE, seeds)
     return record
 
 
 def single_machines() -> dict[str, Measures]:
-    """Return the long run's two controls by their labels."""
-    record = record_of("pythia-control")
-    return {ALONE: record.baseline, CONTROL: record.measures}
+    """Return the controls of the long runs by their labels."""
+    return {
+        f"One machine with the β₂ of {CELLS[cell].run.num_machines}": long_record(cell).baseline for cell in LONG_FLEETS
+    }
 
 
-def long_record(cell: str) -> Record:
-    """Return the long run of a fleet, with the better of the two controls as its baseline."""
-    return replace(record_of(cell), baseline=min(single_machines().values(), key=lambda one: one.loss))
+def speedup(record: Record) -> float:
+    """Return how much sooner a long run reached its final loss than its control did."""
+    return record.baseline.seconds_until(record.measures.loss) / record.measures.seconds
 
 
 def fresh_records(cell: str) -> list[Record]:
     """Return the runs of the present rule on seeds that did not serve for tuning."""
-    return newest(Results(RESULTS), cell, SHORT_RULE if cell in SHORT else RULE, FRESH_SEEDS)
+    return newest(Results(RESULTS), cell, RULE, FRESH_SEEDS)
 
 
 def mean_change(cell: str) -> float:
@@ -102,14 +101,14 @@ def mean_change(cell: str) -> float:
 def tables() -> dict[Path, dict[str, str]]:
     """Return the tables of each page, as Markdown."""
     of_manual = {
-        "long_run": _long_run_table(),
+        "long_run": markdown(list(map(_long_row, LONG_FLEETS))),
         "pretraining": _change_table(PRETRAINING),
         "syncers": _change_table(SYNCERS),
         "post_training": markdown(list(map(_post_training_row, POST_TRAINING))),
         "short": _change_table(SHORT),
         "algorithms": _change_table(ALGORITHMS),
     }
-    all_cells = report(Results(RESULTS), list(CELLS), [RULE, PREVIOUS_RULE], [*FRESH_SEEDS, LONG_SEED, LARGER_SEED])
+    all_cells = report(Results(RESULTS), list(CELLS), [RULE, PREVIOUS_RULE], [*FRESH_SEEDS, *LONG_SEEDS, LARGER_SEED])
     return {PAGE: of_manual, GUIDE: {"cells": all_cells, "larger": markdown(list(map(_larger_row, LARGER_FLEETS)))}}
 
 
@@ -144,7 +143,7 @@ def _post_training_row(cell: str) -> dict[str, str]:
 
 
 def _larger_row(cell: str) -> dict[str, str]:
-    record = record_of(cell)
+    record = long_record(cell)
     fleet, alone = record.measures, record.baseline
     return {
         "Run": LARGER_FLEETS[cell],
@@ -157,23 +156,18 @@ def _larger_row(cell: str) -> dict[str, str]:
     }
 
 
-def _long_run_table() -> str:
-    """Compare the fleets with the better single machine."""
-    fleets = {label: long_record(cell) for cell, label in LONG_FLEETS.items()}
-    rows = [
-        _cells(label, record.measures)
-        | {
-            "Change": f"{100 * record.change:+.1f} %",
-            "Speedup": f"{record.baseline.seconds_until(record.measures.loss) / record.measures.seconds:.1f}",
-            "Crashes": str(record.measures.num_failures),
-            "Interval": f"{record.measures.mean_interval:.0f}",
-            "Total GB": f"{record.measures.bytes_moved / 1e9:,.0f}",
-        }
-        for label, record in fleets.items()
-    ]
-    controls = [dict.fromkeys(rows[0], "") | _cells(label, one) for label, one in single_machines().items()]
-    return markdown([*controls, *rows])
-
-
-def _cells(label: str, measures: Measures) -> dict[str, str]:
-    return {"Run": label, "Hours": f"{measures.seconds / 3600:.1f}", "Loss": f"{measures.loss:.3f}"}
+def _long_row(cell: str) -> dict[str, str]:
+    record = long_record(cell)
+    fleet = record.measures
+    return {
+        "Run": LONG_FLEETS[cell],
+        "Release": record.rule.partition("/")[0],
+        "Hours": f"{fleet.seconds / 3600:.1f}",
+        "Loss": f"{fleet.loss:.3f}",
+        "Control's loss": f"{record.baseline.loss:.3f}",
+        "Change": f"{100 * record.change:+.1f} %",
+        "Speedup": f"{speedup(record):.1f}",
+        "Crashes": str(fleet.num_failures),
+        "Interval": f"{fleet.mean_interval:.0f}",
+        "Total GB": f"{fleet.bytes_moved / 1e9:,.0f}",
+    }

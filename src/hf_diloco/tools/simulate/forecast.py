@@ -38,7 +38,7 @@ class Efficiencies(NamedTuple):
 MEASURED_EFFICIENCIES = (
     Efficiencies(max_learners=4, min_merges=45, lowest=0.62, highest=0.94),
     Efficiencies(max_learners=4, min_merges=15, lowest=0.73, highest=0.84),
-    Efficiencies(max_learners=16, min_merges=45, lowest=0.38, highest=0.69),
+    Efficiencies(max_learners=16, min_merges=45, lowest=0.46, highest=0.79),
 )
 
 
