@@ -201,7 +201,7 @@ def test_given_cores_are_kept_and_plan_says_that_they_cannot_damp(hf_diloco):
         (("--step-seconds", 4), "2 hosts, each with 16 cores"),
         (("--step-seconds", 4, "--syncer-shards", 1), "1 host with 16 cores"),
         (("--step-seconds", 100), "1 host with 2 cores"),
-        (("--step-seconds", 12, "--muon"), "1 host with 16 cores"),
+        (("--step-seconds", 12, "--muon"), "1 host with 4 cores"),
         (("--step-seconds", 12, "--damping", "off"), "1 host with 4 cores"),
     ],
 )

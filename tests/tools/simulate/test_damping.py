@@ -161,7 +161,7 @@ def test_explicit_settings_and_other_models_are_not_damped(options):
 UNTRAINED = {"is_untrained": True}
 
 
-@pytest.mark.parametrize("model", [{}, {"width": 8}, {"uses_muon": True}, {"step_spec": StepSpec()}], ids=str)
+@pytest.mark.parametrize("model", [{}, {"width": 8}, {"step_spec": StepSpec()}], ids=str)
 def test_run_from_scratch_is_whitened_however_small_its_updates_are(model):
     run = Run(0.003, model=UNTRAINED | model).finished()
     merges = [merge for merge in run.merges if merge["participants"]]
@@ -173,7 +173,13 @@ def test_run_from_scratch_is_whitened_however_small_its_updates_are(model):
 
 @pytest.mark.parametrize(
     "options",
-    [{"num_learners": 1}, {"damping": "off"}, {"merge": "rda"}, {"model": UNTRAINED | {"adapters": ("weight",)}}],
+    [
+        {"num_learners": 1},
+        {"damping": "off"},
+        {"merge": "rda"},
+        {"model": UNTRAINED | {"adapters": ("weight",)}},
+        {"model": UNTRAINED | {"uses_muon": True}},
+    ],
     ids=str,
 )
 def test_run_from_scratch_is_not_whitened_alone_or_with_other_settings(options):

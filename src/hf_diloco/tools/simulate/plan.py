@@ -350,7 +350,7 @@ class Needs:
     @property
     def may_whiten(self) -> bool:
         """Whether the run would be whitened if it trained from scratch."""
-        return may_whiten(self.config, has_adapter=self._is_adapter) and self.num_learners > 1
+        return may_whiten(self.config, self._training, has_adapter=self._is_adapter) and self.num_learners > 1
 
     def whitening(self, cpu: SyncerCpu, step_seconds: float) -> WhiteningPlan | None:
         """Return the blocks and the interval on which a whitened run settles, or None if the syncer is too slow."""

@@ -2,13 +2,13 @@
 
 A run of several learners is whitened if it trains from scratch, or while it is damped. Both need these:
 
-- Its settings and model can gain from whitening (`may_whiten`). Only the default merge rule whitens, and an explicit
-  outer setting turns `damping` off.
+- Its settings, model and optimizer can gain from whitening (`may_whiten`). Only the default merge rule whitens, and an
+  explicit outer setting turns `damping` off.
 - The syncer has the time for it (`plan_whitening` in control.py).
 
 Damping also needs these:
 
-- Its model and optimizer can gain from a lower rate (`may_damp`).
+- Its matrices are wider than a block of the orthogonalization.
 - Its updates are noisy enough (`RateLevel` in control.py).
 - Every connected learner can lower its rate (protocol/damping_obstacle.py lists why one may not).
 
@@ -28,6 +28,7 @@ from hf_diloco.algorithm.weighting import update_weight
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.messages import Hello, Update
+from hf_diloco.protocol.schedule import TrainingSpec
 from hf_diloco.protocol.syncer.damping.control import (
     MergeMeasures,
     MergeTime,
@@ -59,18 +60,13 @@ def _wants_damping(config: SyncerConfig) -> bool:
     return rule_of(config).damps and config.damping != "off"
 
 
-def may_whiten(config: SyncerConfig, *, has_adapter: bool) -> bool:
-    """Return whether a run's settings and model can gain from whitening. Adapters have little to whiten."""
-    return _wants_damping(config) and not has_adapter
+def may_whiten(config: SyncerConfig, training: TrainingSpec | None, *, has_adapter: bool) -> bool:
+    """Return whether a run's settings, model and optimizer can gain from whitening.
 
-
-def may_damp(config: SyncerConfig, width: int, *, has_adapter: bool, uses_muon: bool) -> bool:
-    """Return whether a run's settings, model and optimizer can gain from a lower rate.
-
-    Whitening cannot make up for it in narrow matrices, or in the updates of Muon, which are nearly white already. Such
-    a run misses nothing, so it has no ``DampingObstacle``.
+    Adapters have little to whiten. The updates of Muon are nearly white already, so whitening only lengthens them,
+    which harms a run at its best rate.
     """
-    return may_whiten(config, has_adapter=has_adapter) and not uses_muon and width > BLOCK_ROWS
+    return _wants_damping(config) and not has_adapter and not (training and training.uses_muon)
 
 
 def llama_width(num_parameters: int) -> float:
@@ -130,11 +126,11 @@ class Damper:
         """Take note of the model and the optimizer of a learner that joins."""
         self._width = typical_width(shape for _, shape in hello.shapes)
         self._real_width = real_width(hello)
-        self._may_whiten = may_whiten(self._config, has_adapter=bool(hello.adapters))
+        self._may_whiten = may_whiten(self._config, hello.training, has_adapter=bool(hello.adapters))
         if not any(fragment.time for fragment in self._fragments):
             self._plan = WhiteningPlan(block_counts(self._real_width)[-1], min_interval=0.0)
-        uses_muon = bool(hello.training and hello.training.uses_muon)
-        member.may_damp = may_damp(self._config, self._width, has_adapter=bool(hello.adapters), uses_muon=uses_muon)
+        # In narrow matrices, whitening cannot make up for a lower rate. Such a run misses nothing, and has no obstacle.
+        member.may_damp = self._may_whiten and self._width > BLOCK_ROWS
         member.has_scalable_optimizer = hello.step.is_scalable
         member.damping_obstacle = hello.damping_obstacle
         self._review_learners()
