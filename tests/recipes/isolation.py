@@ -111,7 +111,7 @@ def install() -> None:
         if name.startswith(integrations.__name__) and vars(module).get("atexit") is atexit:
             module.atexit = SimpleNamespace(register=_register, unregister=_unregister)
     # No two machines share a directory, and the simulated disk would not notice that closing a file releases its lock.
-    seams.replace("integrations.shared.saving.results:_lock", lambda *_: True)
+    seams.replace("integrations.shared.saving.results:fcntl", SimpleNamespace(flock=lambda *_: None, LOCK_EX=0))
     # These two only save time.
     imports._is_package_available = functools.cache(imports._is_package_available)
     lookahead._statements_after = functools.cache(lookahead._statements_after)
