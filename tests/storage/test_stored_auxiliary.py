@@ -126,6 +126,11 @@ def test_running_stats_from_finished_learners_take_precedence():
     assert torch.equal(alone.tensors["norm.running_mean"], torch.full((2,), 2.0))
 
 
+def test_statistics_that_a_stored_run_has_no_place_for_are_left_out():
+    values = {"base.running_mean": torch.ones(2), "norm.running_mean": torch.ones(2)}
+    assert initial_model().unpack(pack_tensors(values)).keys() == {"norm.running_mean"}
+
+
 def test_buffer_with_different_dtype_is_accepted():
     ours = initial_model()
     take(ours, 0, "norm.running_mean", torch.ones(2, dtype=torch.bfloat16))

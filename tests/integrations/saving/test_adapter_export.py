@@ -119,11 +119,25 @@ def test_model_card_lists_hub_base_model(base, tmp_path):
     assert "- learners: 2" in card.text
 
 
-def test_warns_if_trained_tensors_are_outside_adapter(base):
-    model = adapted(base, KINDS["lora"])
-    base.model.norm.weight.requires_grad_(True)
-    with pytest.warns(DiLoCoWarning, match=r"1 trained tensors are not part .*model\.norm\.weight"):
-        ModelParameters(model)
+@pytest.mark.parametrize("is_injected", [False, True])
+def test_trained_tensors_outside_the_adapter_are_exported_with_it(base, tmp_path, is_injected):
+    model = base
+    if is_injected:
+        base.add_adapter(copy.deepcopy(KINDS["lora"]))
+    else:
+        model = adapted(base, KINDS["lora"])
+    for module in (base.model.norm, base.model.layers[0].self_attn.q_proj.base_layer):
+        nn.init.normal_(module.weight.requires_grad_(True))
+    export_model(*export_inputs(model), tmp_path / "ours")
+    with_peft = peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "ours").get_base_model()
+    for loaded in (with_peft, LlamaForCausalLM.from_pretrained(tmp_path / "ours")):
+        torch.testing.assert_close(loaded.state_dict(), base.state_dict(), rtol=0, atol=0)
+
+
+def test_statistics_in_modules_to_save_are_exported_once():
+    base = nn.ModuleDict({"layer": nn.Linear(4, 4), "norm": nn.BatchNorm1d(4)})
+    model = adapted(base, peft.LoraConfig(target_modules=["layer"], modules_to_save=["norm"]))
+    assert ModelParameters(model).adapter_names.keys() == peft.get_peft_model_state_dict(model).keys()
 
 
 def test_prompt_tuning_is_rejected(base):

@@ -38,6 +38,19 @@ def test_pretrained_model_that_cannot_be_dequantized_needs_an_adapter(run):
     assert len(run.lines("join")) == 1
 
 
+def test_inactive_adapter_must_be_frozen(run):
+    run, config = run(), {"task_type": "CAUSAL_LM", "target_modules": ["q_proj"]}
+    model = get_peft_model(make_model(), LoraConfig(**config))
+    model.add_adapter("other", LoraConfig(**config))
+    for name, parameter in model.named_parameters():
+        parameter.requires_grad_("lora_" in name)
+    with pytest.raises(UnsupportedError, match=r"lora_A\.other\.weight' is trainable.*set_adapter"):
+        run.trainer(0, model=model).train()
+    model.set_adapter("default")
+    run.train(run.trainer(0, model=model))
+    assert len(run.lines("join")) == 1
+
+
 def observed_model(*, is_persistent=True):
     """Return a model with a buffer that gets its size from the first batch."""
 

@@ -8,8 +8,13 @@ from pathlib import Path
 import pytest
 import torch
 from in_process_world import World
+from peft import LoraConfig, PeftModel, get_peft_model
 from support.children import DEADLINE_SECONDS
 from torch import nn
+
+from hf_diloco.integrations.shared.saving.model_files import model_files
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.syncer.export.model_directory import export_model
 
 pytestmark = pytest.mark.fast
 
@@ -29,8 +34,16 @@ class Counting(nn.Module):
         return self.head(self.norm(inputs)) * self.scale
 
 
-def train_some(world: World, learner_id: int, num_steps: int, *, ends: str = "leaves", steps: int = 10_000) -> None:
-    model = Counting()
+def train_some(
+    world: World,
+    learner_id: int,
+    num_steps: int,
+    *,
+    ends: str = "leaves",
+    steps: int = 10_000,
+    model: nn.Module | None = None,
+) -> None:
+    model = Counting() if model is None else model
     learner = world.learner(learner_id, model=model, steps=steps)
     learner.join()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
@@ -90,6 +103,24 @@ def test_buffers_of_finished_learners_take_precedence(tmp_path: Path) -> None:
     _, auxiliary, _ = world.syncer.model()
     for name in ("norm.running_mean", "norm.num_batches_tracked", "seen"):
         assert torch.equal(auxiliary[name], world.models[1].get_buffer(name)), name
+
+
+def normalized() -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 2))
+
+
+def test_exported_adapter_has_the_statistics_that_it_was_trained_with(tmp_path: Path) -> None:
+    world = World(tmp_path, num_fragments=2, sync_every=4)
+    model = get_peft_model(normalized(), LoraConfig(r=2, target_modules=["1"]))
+    world.start(train_some, world, 0, 8, steps=8, ends="finishes", model=model)
+    world.join()
+    values, auxiliary, _ = world.syncer.model()
+    export_model(values, auxiliary, model_files(ModelParameters(model)), tmp_path / "adapter")
+    loaded = PeftModel.from_pretrained(normalized(), tmp_path / "adapter")
+    assert loaded.get_base_model()[0].num_batches_tracked == 8
+    inputs = torch.ones(2, 4)
+    torch.testing.assert_close(loaded(inputs), model.eval()(inputs))
 
 
 def test_warns_if_no_learner_uploads_buffers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

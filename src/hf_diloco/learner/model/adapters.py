@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.nn.modules.batchnorm import _NormBase
 
 from hf_diloco.errors import UnsupportedError
 
@@ -45,8 +46,11 @@ def _only_adapter(model: Any, active: list[str]) -> str:
 def adapter_file_names(model: nn.Module) -> dict[str, str] | None:
     """Map the keys of a saved PEFT adapter to parameter and buffer names. Return None for non-PEFT models.
 
+    Besides what PEFT saves, the file holds the tensors of the base model that training changes. PEFT loads those too.
+
     Raises:
-        UnsupportedError: The adapter saves a tensor that is computed at save time, which cannot be synchronized.
+        UnsupportedError: The adapter saves a tensor that is computed at save time, which cannot be synchronized, or
+            another adapter is trainable.
     """
     if adapter := injected_adapter(model):
         return {f"base_model.model.{in_file}": name for in_file, name in _file_names(model, adapter).items()}
@@ -114,4 +118,20 @@ def _file_names(model: nn.Module, adapter: str) -> dict[str, str]:
             f"{computed[0]!r} is computed when the adapter is saved and cannot be synchronized, so "
             f"{model.peft_config[adapter].peft_type.value} is not supported. Use LoRA."  # type: ignore[union-attr,index]
         )
-    return {name: own[id(tensor)] for name, tensor in chosen.items()}
+    names = {name: own[id(tensor)] for name, tensor in chosen.items()}
+    return names | {name: name for name in _trained_outside(model, set(names.values()))}
+
+
+def _trained_outside(model: nn.Module, in_adapter: set[str]) -> list[str]:
+    """Return the names of the trainable parameters and the running statistics that PEFT leaves out of its file."""
+    trained = [name for name, tensor in model.named_parameters() if tensor.requires_grad and name not in in_adapter]
+    if of_others := sorted(set(trained).intersection(inactive_adapter_names(model))):
+        raise UnsupportedError(
+            f"{of_others[0]!r} is trainable, but belongs to an inactive adapter, which would not be saved. Call "
+            "model.set_adapter(...) before training, which freezes the others, and use one run for each adapter."
+        )
+    # With `modules_to_save`, each adapter has its own copy of a module, and the original is not used.
+    copies = {"modules_to_save", "original_module"}
+    norms = {name: module for name, module in model.named_modules() if isinstance(module, _NormBase)}
+    statistics = [key for name, module in norms.items() for key, _ in module.named_buffers(prefix=name)]
+    return trained + [name for name in statistics if name not in in_adapter and copies.isdisjoint(name.split("."))]

@@ -279,7 +279,8 @@ class ModelParameters:
     def auxiliary_values(self) -> Iterator[tuple[str, Tensor]]:
         """Yield CPU copies of the frozen parameters and persistent buffers on rank 0, and nothing on other ranks.
 
-        All ranks must exhaust the iterator. For PEFT models, only the adapters and the task heads are included.
+        All ranks must exhaust the iterator. For PEFT models, only the adapters, the task heads and the running
+        statistics are included.
         """
         for name, stored, _ in self._saved_auxiliary():
             whole = stored.whole()
@@ -412,16 +413,7 @@ class ModelParameters:
         names = adapter_file_names(self.model)
         if names is None:
             return None
-        names = {_canonical(in_file): _canonical(name) for in_file, name in names.items()}
-        outside = sorted(self._trainable.keys() - set(names.values()))
-        if outside:
-            warnings.warn(
-                f"{len(outside)} trained tensors are not part of the adapter (the first: {outside[0]!r}) and will not "
-                "be saved with it. Add their modules to modules_to_save in the PEFT config.",
-                DiLoCoWarning,
-                stacklevel=3,
-            )
-        return names
+        return {_canonical(in_file): _canonical(name) for in_file, name in names.items()}
 
     def _warn_of_low_precision(self) -> None:
         low = [name for name, stored in self._trainable.items() if not stored.keeps_small_updates]

@@ -13,6 +13,7 @@ from hf_diloco.core.auxiliary import MAX_RETURNED_BYTES, OPTIMIZER_SUMMARY, smal
 from hf_diloco.core.packing import is_finite, pack_tensors, unpack_tensors
 from hf_diloco.errors import MessageError
 from hf_diloco.protocol.syncer.auxiliary.acceptance import Upload
+from hf_diloco.storage.migrations.adapter_statistics import without_unstored_statistics
 
 _MAX_SUMMARIES = 32  # A run whose machines each bring a new dataset keeps only the newest ones.
 
@@ -61,7 +62,8 @@ class AuxiliaryState:
             raise MessageError("AuxiliaryUpdate needs a payload")
         # Only an amendment of the final model may also hold the trained parameters, whose shapes are then given.
         known = self.tensors | {name: torch.empty(shape, device="meta") for name, shape in (trained or {}).items()}
-        return {name: self._checked(name, value, known.get(name)) for name, value in unpack_tensors(payload).items()}
+        values = without_unstored_statistics(unpack_tensors(payload), known)
+        return {name: self._checked(name, value, known.get(name)) for name, value in values.items()}
 
     def _checked(self, name: str, value: Tensor, ours: Tensor | None) -> Tensor:
         # Only a learner can tell whether a summary fits its optimizer.
