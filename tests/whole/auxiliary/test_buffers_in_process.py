@@ -15,6 +15,7 @@ from torch import nn
 from hf_diloco.integrations.shared.saving.model_files import model_files
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.syncer.export.model_directory import export_model
+from hf_diloco.syncer.status.findings import is_incomplete
 
 pytestmark = pytest.mark.fast
 
@@ -121,6 +122,23 @@ def test_exported_adapter_has_the_statistics_that_it_was_trained_with(tmp_path: 
     assert loaded.get_base_model()[0].num_batches_tracked == 8
     inputs = torch.ones(2, 4)
     torch.testing.assert_close(loaded(inputs), model.eval()(inputs))
+
+
+@pytest.mark.parametrize("is_persistent", [True, False])
+def test_resized_buffer_makes_the_run_incomplete_unless_it_is_a_cache(tmp_path: Path, is_persistent: bool) -> None:
+    def grow(module: nn.Module, *_: object) -> None:
+        module.history = torch.cat([module.history, torch.ones(1)])
+
+    model = Counting()
+    model.register_buffer("history", torch.ones(1), persistent=is_persistent)
+    model.register_forward_hook(grow)
+    world = World(tmp_path, num_fragments=2, sync_every=4)
+    world.start(train_some, world, 0, 8, steps=8, ends="finishes", model=model)
+    world.join()
+    status = world.directory.load_status()
+    assert status.state == "finished"
+    assert status.outdated_tensors == ({"history": 0} if is_persistent else {})
+    assert is_incomplete(status) == is_persistent
 
 
 def test_warns_if_no_learner_uploads_buffers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

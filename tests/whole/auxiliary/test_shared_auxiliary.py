@@ -77,8 +77,10 @@ def test_adapter_with_different_base_model_is_rejected(tmp_path):
     world = World(tmp_path, num_fragments=2, sync_every=4)
     first = world.learner(0, model=adapted(0))
     first.join()
+    refused = world.learner(1, model=adapted(1))
     with pytest.raises(LearnerRefusedError, match=r"frozen parameters or persistent buffers differ.*set_seed"):
-        world.learner(1, model=adapted(1)).join()
+        refused.join()
+    refused.close()
     first.leave("done")
     world.syncer.stop()
     world.join()

@@ -70,7 +70,11 @@ class AuxiliarySender:
     def _classify(self, tensors: Mapping[str, Stored], changed: set[str]) -> dict[str, int]:
         """Return the sizes in bytes of the changed tensors that the run stores."""
         misfits = {name for name, stored in tensors.items() if not self._fits(name, stored.shape, stored.tensor.dtype)}
-        self._warn(misfits, "are new or have changed their shape or type, so the run's model lacks their values")
+        self._warn(
+            misfits,
+            "are new or have changed their shape or type, so the run's model lacks their values. Create them in their "
+            "final form before training, or register a cache with persistent=False",
+        )
         fitting = (changed & tensors.keys()) - misfits
         unsaved = fitting - self._saved
         # PEFT cannot put a layer that has an adapter into `modules_to_save`.
@@ -86,7 +90,8 @@ class AuxiliarySender:
             "them, add their modules to modules_to_save in the PEFT config",
         )
         sizes = {name: _num_bytes(tensors[name]) for name in fitting & self._saved}
-        self.changed = set(sizes)
+        # The syncer then waits in vain for the misfits, and reports its model as incomplete.
+        self.changed = sizes.keys() | (misfits & self._saved)
         self.large = large_names(sizes)
         self._exchange.set_names_to_reset(self._always_reset | self.changed)
         return sizes
