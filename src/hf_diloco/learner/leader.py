@@ -21,7 +21,7 @@ from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.data.leases.cursor import DataCursor
 from hf_diloco.data.leases.declaration import OWN_DATA, SAME_DATA
-from hf_diloco.errors import DiLoCoWarning, UndeliveredWorkError, UnsupportedError
+from hf_diloco.errors import DiLoCoWarning, SyncerUnreachableError, UndeliveredWorkError, UnsupportedError
 from hf_diloco.learner.auxiliary.loading import request_for
 from hf_diloco.learner.auxiliary.sender import AuxiliarySender
 from hf_diloco.learner.base_offer import has_offer
@@ -505,11 +505,11 @@ class Leader(Rank):
 
         Returns:
             Whether the model holds the final parameters. If the learner was interrupted, it keeps its local ones. If
-            the run continues, or the syncer was unreachable for ``lost_timeout_seconds``, it holds the latest global
-            ones, which include all of its steps.
+            the run continues, it holds the latest global ones, which include all of its steps.
 
         Raises:
-            UndeliveredWorkError: The syncer was unreachable for that long, and some steps are not merged.
+            SyncerUnreachableError: The syncer was unreachable for ``lost_timeout_seconds``. If some steps are not
+                merged, this is an ``UndeliveredWorkError``.
         """
         self._interrupted = interrupted
         logger.info("[learner %d · step %d] done; waiting for the final parameters", self.learner_id, self.global_step)
@@ -543,14 +543,11 @@ class Leader(Rank):
                     f"{self._plugin.syncer} did not return within {away_seconds:.0f} s. To merge them, start the "
                     "syncer again, and restart this learner from its last checkpoint (resume_from_checkpoint)."
                 )
-            warnings.warn(
-                f"The syncer at {self._plugin.syncer} was unreachable for {away_seconds:.0f} s, so the model holds the "
-                "last global parameters that this learner received. They include all of its own steps. Run "
-                "`hf-diloco export` on the syncer's machine to get any later ones.",
-                DiLoCoWarning,
-                stacklevel=4,
+            raise SyncerUnreachableError(
+                f"Learner {self.learner_id} lacks the final model, because the syncer at {self._plugin.syncer} did not "
+                f"return within {away_seconds:.0f} s. All its steps are merged. Start the syncer again and restart "
+                "this learner, or use RUN_DIR/model if the run has finished."
             )
-            return Control.DONE
         return Control.CONTINUE
 
     def drain(self, reason: str, seconds: float, send_seconds: float = 0.0) -> bool:

@@ -8,7 +8,7 @@ from in_process_world import RestartWorld, make_model, parameters
 from support.children import wait_until
 
 from hf_diloco import DiLoCoPlugin
-from hf_diloco.errors import DiLoCoWarning, UndeliveredWorkError
+from hf_diloco.errors import DiLoCoWarning, SyncerUnreachableError, UndeliveredWorkError
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.protocol.saved_work import SavedFragment, SavedWork, SentWork, Work
@@ -68,6 +68,21 @@ def checkpoint(world):
 def tokens(world):
     row = world.accounts()[0]
     return row["tokens_merged"], row["tokens_lost"]
+
+
+def test_learner_without_unmerged_steps_fails_instead_of_ending_with_an_early_model(world):
+    learner = join(world, make_model(), lost_timeout_seconds=0)
+    kill_syncer(world, learner)
+    with pytest.raises(SyncerUnreachableError, match=r"lacks the final model.*Start the syncer again"):
+        learner.finish()
+    assert learner.has_failed, "this makes its loop save a checkpoint"
+    learner.close()
+    world.restart_syncer()
+    model = make_model()
+    learner = join(world, model)
+    train(learner, model)
+    assert learner.finish()
+    assert tokens(world) == (STEPS * TOKENS, 0)
 
 
 def test_checkpoint_is_merged_once_however_often_it_is_resumed(world, checkpoint):
