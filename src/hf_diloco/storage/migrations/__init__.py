@@ -12,6 +12,7 @@
 | ``streams``, ``file_keys`` | The keys of a stream's files, which need a learner's data | Both sides, at a join |
 | ``frozen_digests`` | The digest of the base model, which needs a learner's model | Both sides, at a join |
 | ``frozen_parameters`` | Nothing, but lets a loop join without its frozen parameters | ``integrations/loop/`` |
+| ``adapter_statistics`` | Nothing, but drops statistics that a run lacks | ``storage/global_model/`` |
 | ``directory`` | The small files of a run directory | Their readers |
 | ``learner_checkpoints`` | Our entries in Trainer's checkpoints | ``integrations/trainer/`` |
 
