@@ -7,11 +7,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from torch import nn
+
 from hf_diloco.core.scalars import plain
 from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import ConfigError
 from hf_diloco.learner.model.parameters import ModelParameters
-from hf_diloco.learner.model.traits import model_traits
+from hf_diloco.learner.model.traits import model_traits, reference_traits
 from hf_diloco.learner.model.vocabulary import tokenizer_traits
 from hf_diloco.libraries import loaded_versions
 from hf_diloco.protocol.recipe_batch import RecipePosition
@@ -36,6 +38,7 @@ class JoiningScript:
     phases: tuple[int, int] = (0, 0)  # The steps of the warm-up and the final decay, unless they are shares of the run
     accelerator: Any = None  # The accelerator that clips the gradients
     processing_class: Any = None  # The tokenizer or processor to export
+    references: Mapping[str, nn.Module] = field(default_factory=dict)  # Untrained models that the loss depends on
 
     # The checkpoint that the model was loaded from. A new run starts at its position.
     resumed_at: int = 0  # The global step
@@ -55,11 +58,12 @@ class JoiningScript:
             object.__setattr__(self, name, plain(getattr(self, name)))
 
 
-def traits_of(parameters: ModelParameters, files: Mapping[str, bytes]) -> tuple[Trait, ...]:
-    """Describe the libraries, the model, and the tokenizer among the ``files`` that are exported with it."""
+def traits_of(parameters: ModelParameters, script: JoiningScript) -> tuple[Trait, ...]:
+    """Describe the libraries, the models, and the tokenizer among the files that are exported."""
     libraries = [Trait("library", name, version) for name, version in loaded_versions().items()]
     precision = Trait("precision", "the dtype of the trained weights", parameters.precision)
-    return (*libraries, precision, *model_traits(parameters.model), *tokenizer_traits(files))
+    models = [*model_traits(parameters.model), *reference_traits(script.references)]
+    return (*libraries, precision, *models, *tokenizer_traits(script.files))
 
 
 def frozen_of(parameters: ModelParameters) -> tuple[FrozenTensor, ...] | None:

@@ -101,7 +101,7 @@ class Leader(Rank):
             constants_digest=self._auxiliary_digest,
             digest_alias=self._parameters.digest_alias,
             frozen=frozen_of(parameters),
-            traits=traits_of(parameters, self._files),
+            traits=traits_of(parameters, script),
             total_steps=script.total_steps,
             steps_from_epochs=script.steps_from_epochs,
             follows_length=script.follows_length,

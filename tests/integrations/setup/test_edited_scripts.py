@@ -178,3 +178,17 @@ def test_learner_id_in_an_argument_declares_own_data(argument, declared):
     with mock.patch.dict(os.environ, HF_DILOCO_LEARNER_ID="3"):
         find_target([__file__, argument])
         assert os.environ.get("HF_DILOCO_OWN_DATA") == declared
+
+
+@pytest.mark.parametrize("attribute", ["ref_model", "teacher_model"])
+def test_other_reference_model(run, tmp_path, attribute):
+    def with_reference(learner_id, name, seed, dtype):
+        make_model(seed).save_pretrained(tmp_path / name)
+        trainer = learner(run, learner_id, table(40), max_steps=20)
+        setattr(trainer, attribute, LlamaForCausalLM.from_pretrained(tmp_path / name, dtype=dtype))
+        return trainer
+
+    run = run(link_timeout_seconds=0.1, finish_wait_seconds=0)
+    crash(run, with_reference(0, "first", 0, torch.float32))
+    assert_refused(run, with_reference(1, "other", 1, torch.float32), f"files of {attribute}.*load the same")
+    finish(run, with_reference(1, "copy", 0, torch.bfloat16))

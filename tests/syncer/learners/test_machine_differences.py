@@ -18,7 +18,7 @@ from hf_diloco import SyncerConfig
 from hf_diloco.data.sources.fingerprint import probe_table
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.saving.model_files import model_files
-from hf_diloco.learner.description import frozen_of, is_declared, traits_of
+from hf_diloco.learner.description import JoiningScript, frozen_of, is_declared, traits_of
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.learner.model.vocabulary import tokenizer_traits
 from hf_diloco.protocol.data_records import DataSpec, FileList, file_key
@@ -86,7 +86,7 @@ def machine(edit=lambda model: None, *, lora=(), words="abc", added="xy", templa
         shapes=tuple(parameters.shapes.items()),
         constants_digest=parameters.auxiliary_digest(),
         frozen=frozen_of(parameters),
-        traits=traits_of(parameters, model_files(parameters, tokenizer)),
+        traits=traits_of(parameters, JoiningScript(total_steps=None, files=model_files(parameters, tokenizer))),
     )
 
 

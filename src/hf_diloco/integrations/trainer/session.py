@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sized
 from pathlib import Path
 from typing import Any
 
+from torch import nn
 from transformers import Trainer
 from transformers.integrations.integration_utils import TensorBoardCallback
 from transformers.trainer_utils import SchedulerType
@@ -38,6 +39,8 @@ from hf_diloco.integrations.trainer.steps import num_steps_to_skip
 from hf_diloco.integrations.trainer.unused_pass import UnusedPass
 from hf_diloco.learner.description import JoiningScript
 from hf_diloco.learner.model.parallelism import check_parallel_sizes
+
+_REFERENCE_MODELS = ("ref_model", "teacher_model")  # attributes of TRL's trainers
 
 
 def separate_trackers(trainer: Trainer, learner_id: int | None) -> None:
@@ -131,6 +134,7 @@ def describe_script(trainer: Trainer, objects: Mapping[str, Any], *, follows_len
             "sync_ref_model=True is not supported: each learner would move its own reference model, which is neither "
             "shared nor saved, and so train toward another objective. Set sync_ref_model=False."
         )
+    references = {name: getattr(trainer, name, None) for name in _REFERENCE_MODELS}
     return JoiningScript(
         total_steps=state.max_steps,
         steps_from_epochs=args.max_steps <= 0,
@@ -140,6 +144,7 @@ def describe_script(trainer: Trainer, objects: Mapping[str, Any], *, follows_len
         recipe_position=take_recipe_position(saved),
         work_record=last_position(trainer).get("work", ""),
         processing_class=objects.get("processing_class"),
+        references={name: model for name, model in references.items() if isinstance(model, nn.Module)},
         accelerator=trainer.accelerator,
         optimizer=objects.get("optimizer"),
         scheduler=objects.get("lr_scheduler"),

@@ -10,7 +10,7 @@ from typing import Any
 from torch import nn
 
 from hf_diloco.protocol.traits import CHECKPOINT_TRAIT, WEIGHTS_TRAIT, Trait, TraitKind
-from hf_diloco.storage.base_model.files import stored_digest
+from hf_diloco.storage.base_model.files import base_names, stored_digest
 
 # Whole configurations cannot be compared, because each release adds fields, and some fields hold local paths.
 _ADAPTER_FIELDS: dict[TraitKind, tuple[str, ...]] = {
@@ -32,6 +32,14 @@ def model_traits(model: nn.Module) -> Iterator[Trait]:
     if config is not None:
         yield from _label_traits(config)
         yield from _config_traits(config)
+
+
+def reference_traits(references: Mapping[str, nn.Module]) -> Iterator[Trait]:
+    """Identify the files of the untrained models that a loss depends on. Their paths and dtypes may differ."""
+    for name, model in references.items():
+        digests = sorted({stored_digest(origin) for origin in base_names(model)} - {""})
+        if len(digests) == 1:
+            yield Trait("configuration", f"the digest of the files of {name}", digests[0])
 
 
 def _adapter_traits(model: nn.Module) -> Iterator[Trait]:
