@@ -623,7 +623,7 @@ class RunCoordinator:
                     self._updates.drop()  # now, because a shard that restarts during the save forgets the update
                     self.save()
                     if self.saved:  # else the syncer was stopped while a shard was missing
-                        self._actions.extend(self.rounds.saved(time.monotonic()))
+                        self._actions.extend(self.rounds.saved(time.monotonic(), self.score_reports.best_holder()))
         self.wait_report.update(time.monotonic())
 
     def _send(self, action: ms.Send) -> None:

@@ -1,6 +1,7 @@
 """Tests that the final model is saved to the script's output_dir and pushed to the Hub exactly once."""
 
 import os
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -9,7 +10,7 @@ import torch
 from huggingface_hub import HfApi
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
-from trainers import make_model, make_trainer, plugin
+from trainers import DEADLINE_SECONDS, make_model, make_trainer, plugin
 from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoCallback, last_checkpoint
@@ -261,6 +262,33 @@ def test_learners_that_all_stop_early_save_the_global_model_and_one_uploads_it(r
         assert_same(weights(run.path / f"host-{who}"), weights(run.directory.model))
     ((_, uploaded),) = hub.uploads
     assert_same(uploaded, weights(run.directory.model))
+
+
+@pytest.mark.parametrize("winner", [0, 1])
+def test_machine_with_the_best_model_uploads_it(run, hub, winner):
+    def selecting(who):
+        intervals = {"eval_strategy": "steps", "eval_steps": 1, "save_strategy": "steps", "save_steps": 1}
+        best = {"load_best_model_at_end": True, "metric_for_best_model": "accuracy"}
+        output_dir = str(run.path / f"host-{who}")
+        trainer = run.trainer(who, BeginsTogether(), max_steps=8, output_dir=output_dir, **intervals, **best)
+        accuracies = iter([0.9 if who == winner else 0.5])
+        trainer.compute_metrics = lambda _: {"accuracy": next(accuracies, 0.1)}
+        return trainer
+
+    class BeginsTogether(TrainerCallback):
+        def on_save(self, args, state, control, **kwargs):
+            if state.global_step == 1:
+                barrier.wait(DEADLINE_SECONDS)
+
+    run, barrier = run(expected_learners=2), threading.Barrier(2)
+    trainers = [selecting(who) for who in range(2)]
+    run.train(*trainers)
+    trainers[1 - winner].push_to_hub()
+    assert not hub.uploads
+    trainers[winner].push_to_hub()
+    ((_, uploaded),) = hub.uploads
+    assert trainers[winner].state.best_metric == 0.9
+    assert_same(uploaded, weights(trainers[winner].state.best_model_checkpoint))
 
 
 def test_better_model_of_a_learner_that_has_left_is_uploaded_by_the_last_one(tmp_path, scripted, hub):

@@ -41,6 +41,16 @@ def test_run_ends_with_final_merge_and_save():
     assert syncer.lose(1, permanently=True).rounds.done(syncer.now)
 
 
+@pytest.mark.parametrize(("best_holder", "uploader"), [(None, 0), (0, 0), (1, 1), (7, 0)])
+def test_learner_with_the_best_model_uploads_if_it_is_there(best_holder, uploader):
+    syncer = Syncer(2)
+    for who in (0, 1):
+        syncer.step(who, 20, finished=True)
+    drain(syncer, 0, 1)
+    syncer.actions = syncer.rounds.saved(syncer.now, best_holder)
+    assert [sent.learner_ids for sent in syncer.got(ms.Released) if sent.message.uploads] == [(uploader,)]
+
+
 def test_syncer_waits_for_the_final_buffers_while_their_learner_is_alive():
     syncer = Syncer(1)
     syncer.step(0, 20, finished=True)

@@ -231,10 +231,13 @@ class Rounds:
             self._actions += self.deliveries.stop_if_delivered(now)
         return self._next_actions(now)
 
-    def saved(self, now: float) -> list[Action]:
-        """Record that the initial or final parameters are on disk, and return the next actions."""
+    def saved(self, now: float, best_holder: int | None = None) -> list[Action]:
+        """Record that the initial or final parameters are on disk, and return the next actions.
+
+        ``best_holder`` is the learner whose script will load the run's best model. If it finishes, it uploads that.
+        """
         self.has_values = True
-        self._ending.saved(now)
+        self._ending.saved(now, best_holder)
         return self._next_actions(now)
 
     def suspend(self, deadline: float, now: float) -> list[Action]:

@@ -87,6 +87,12 @@ class ScoreReports:
         lowest = self._catalog.scores.lowest_value(self._stages.get(learner_id, ""))
         return None if lowest is None else lowest.value
 
+    def best_holder(self) -> int | None:
+        """Return the connected learner with the best checkpoint, if its script loads that at the end."""
+        saved = [score for score in self._catalog.scores.entries if score.checkpoint and score.loads_best]
+        held = [score for score in saved if self._stages.get(score.learner_id) == score.stage]
+        return min(held, key=lambda score: score.cost).learner_id if held else None
+
     def poll(self) -> None:
         """Tell the catalog about the merges, and each learner about any change to the best model of its stage."""
         rounds = self._rounds

@@ -6,9 +6,10 @@ With `load_best_model_at_end=True`, the uploading learner takes the best model t
 `output_dir`. This also applies after early stopping. The model card lists the evaluations of the learner that
 uploads, even if another learner found that model.
 
-At the end of the run, the syncer chooses the learner that uploads, also if the scripts have stopped early. Nothing is
-uploaded if that learner fails. A learner with a better model waits for that upload and then replaces it. With
-`push_to_hub(blocking=False)` it cannot wait, so the two uploads may arrive in either order.
+At the end of the run, the syncer chooses the learner that uploads, also if the scripts have stopped early. It
+prefers the one that has the best checkpoint. Nothing is uploaded if that learner fails. A learner with a better model
+waits for that upload and then replaces it. With `push_to_hub(blocking=False)` it cannot wait, so the two uploads may
+arrive in either order.
 """
 
 from __future__ import annotations

@@ -60,7 +60,8 @@ class Ending:
         self._members = members
         self._workload = workload
         self.finish_at: float | None = None  # when to stop the learners that are still training
-        self._uploader: int | None = None  # the first learner that held the final values
+        self._uploader: int | None = None
+        self._best_holder: int | None = None  # the learner whose script will end with the best model of the run
         self.saved_at = 0.0  # when the final values were saved
         self.left_at = -math.inf  # when a learner last left permanently by its own decision
         self.stopped_early_at = -math.inf  # likewise, because its script considers the training done
@@ -160,9 +161,10 @@ class Ending:
         self.phase = next_state(RUN_TRANSITIONS, self.phase, RunEvent.LAST_ROUND_MERGED)
         return SaveFinal()
 
-    def saved(self, now: float) -> None:
+    def saved(self, now: float, best_holder: int | None) -> None:
         self.phase = next_state(RUN_TRANSITIONS, self.phase, RunEvent.MODEL_SAVED)
         self.saved_at = now
+        self._best_holder = best_holder
 
     def release_early(self, now: float) -> list[Send]:
         """Let the learners whose scripts have stopped leave with the current model, because the others train on.
@@ -183,15 +185,24 @@ class Ending:
         actions: list[Send] = []
         if self.phase is not RunPhase.FINISHED:
             return actions
+        awaits_best_holder = self._awaits_best_holder()
         for member in self._members.connected():
             versions = [held.version for held in member.fragments]
             if member.instruction not in RELEASED and versions == list(current):
                 member.transition(Event.RELEASE_SENT)
                 member.released_at = now
-                if self._uploader is None:
+                is_preferred = member.learner_id == self._best_holder
+                if self._uploader is None and (is_preferred or not awaits_best_holder):
                     self._uploader = member.learner_id
                 actions.append(Send((member.learner_id,), Released(uploads=member.learner_id == self._uploader)))
         return actions
+
+    def _awaits_best_holder(self) -> bool:
+        """Return whether the upload is reserved for a learner that has finished, and has yet to be released."""
+        return any(
+            member.learner_id == self._best_holder and member.activity in FINISHED and member.instruction in IN_ROUNDS
+            for member in self._members.connected()
+        )
 
 
 def _has_delivered(member: Member) -> bool:
