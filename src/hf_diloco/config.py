@@ -338,7 +338,7 @@ def read_secret_file(path: str | os.PathLike[str], *, repair: bool = False) -> s
     """Return the text of a file that only its owner may access.
 
     Any mode is accepted on a read-only mount, such as a Kubernetes or Docker secret, where it cannot be changed. A
-    file system that ignores modes causes a warning.
+    file that the user has put on a file system that ignores modes causes a warning.
 
     Args:
         path: The file. A byte order mark, as Windows tools write it, is removed.
@@ -364,6 +364,27 @@ def read_secret_file(path: str | os.PathLike[str], *, repair: bool = False) -> s
             return read_text(file.fileno(), MAX_CONFIG_BYTES).strip()
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path} cannot be read: {error}") from error
+
+
+def open_private(path: str, flags: int) -> int:
+    """Create a file for a secret. This is an ``opener`` for :func:`open`.
+
+    Raises:
+        ConfigError: The file system cannot keep other users from reading the file, which is then removed.
+    """
+    descriptor = os.open(path, flags, 0o600)
+    if permission_bits(descriptor) & 0o077:  # An inherited access list may override the mode of a new file.
+        with contextlib.suppress(OSError):
+            os.fchmod(descriptor, 0o600)
+    if permission_bits(descriptor) & 0o077:
+        os.close(descriptor)
+        os.unlink(path)
+        raise ConfigError(
+            f"The file system of {os.path.dirname(os.path.abspath(path))} ignores permissions, so other users of that "
+            "disk could read the run's credentials. Choose a directory on another disk. To keep a copy of a run on "
+            "this one, pass --mirror, which stores no credentials."
+        )
+    return descriptor
 
 
 @functools.cache

@@ -91,3 +91,16 @@ def test_any_mode_is_accepted_on_a_read_only_mount(credentials):
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert done.stderr.count("is accessible to other users (mode 0644)") == 1
+
+
+def test_no_credentials_are_written_to_a_file_system_without_permissions(hf_diloco, tmp_path, monkeypatch):
+    exposed = RunDirectory(tmp_path / "shared" / "run")
+    with monkeypatch.context() as patch:
+        patch.setattr("hf_diloco.config.permission_bits", lambda descriptor: 0o777)
+        code, _, error = hf_diloco("token", "create", str(tmp_path / "shared"))
+        with pytest.raises(ConfigError, match="Choose a directory on another disk"):
+            exposed.read_or_make_token()
+    assert code != 0
+    assert "ignores permissions" in " ".join(error.split())
+    assert not [path for path in (tmp_path / "shared").rglob("*") if path.is_file()]
+    assert read_token(RunDirectory(tmp_path / "home" / "run").read_or_make_token()).secret

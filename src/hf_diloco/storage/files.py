@@ -8,8 +8,7 @@ import hashlib
 import os
 import re
 import shutil
-from collections.abc import Iterator
-from functools import partial
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from hf_diloco.errors import DiLoCoError
@@ -89,11 +88,11 @@ def undo_interrupted_replacements(directory: Path) -> None:
             old.rename(target)
 
 
-def write_whole(path: Path, text: str, *, mode: int = 0o666) -> None:
+def write_whole(path: Path, text: str, *, opener: Callable[[str, int], int] | None = None) -> None:
     """Write a file atomically: a crash or power failure leaves either the old or the new content."""
     temporary = path.with_name(f".{path.name}-{os.getpid()}")
     temporary.unlink(missing_ok=True)  # a leftover would keep its mode
-    with open(temporary, "w", encoding="utf-8", opener=partial(os.open, mode=mode)) as file:
+    with open(temporary, "w", encoding="utf-8", opener=opener) as file:
         file.write(text)
         file.flush()
         os.fsync(file.fileno())

@@ -19,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from hf_diloco.config import read_secret_file
+from hf_diloco.config import open_private, read_secret_file
 from hf_diloco.core.given_settings import changed_before_training, changed_on_resume
 from hf_diloco.core.settings import (
     MAY_CHANGE,
@@ -333,7 +333,7 @@ class RunDirectory:
         is rewritten if ``tls`` changes. A syncer secret in the environment replaces both files.
 
         Raises:
-            ConfigError: If the token or certificate file is unreadable, or is readable by other users.
+            ConfigError: If the token or certificate file is unreadable, or would be readable by other users.
             DiLoCoError: If the token or certificate file is invalid or cannot be written.
         """
         if given := given_syncer_secret():
@@ -359,7 +359,7 @@ class RunDirectory:
 
     def _write_secret(self, path: Path, text: str) -> None:
         try:
-            write_whole(path, text.rstrip() + "\n", mode=0o600)
+            write_whole(path, text.rstrip() + "\n", opener=open_private)
         except OSError as error:
             raise DiLoCoError(f"{path} cannot be written: {error}") from error
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import enum
-import os
 import shlex
-from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from hf_diloco.config import open_private
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.links.port.syncer_secret import FILE_VARIABLE, SyncerSecret
 
@@ -36,7 +35,7 @@ def token(
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         for path, text in ((secret_file, credentials.text()), (token_file, credentials.token())):
-            with open(path, "x", encoding="ascii", opener=partial(os.open, mode=0o600)) as file:
+            with open(path, "x", encoding="ascii", opener=open_private) as file:
                 created.append(path)
                 file.write(f"{text}\n")
     except OSError as error:
