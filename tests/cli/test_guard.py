@@ -52,6 +52,13 @@ def test_only_a_trainer_that_exits_normally_counts_as_stopped(ending, code):
         assert process.wait(60) == code
 
 
+@pytest.mark.parametrize(("own_code", "code"), [(0, 78), (3, 3)])
+def test_incomplete_result_fails_a_command_after_it_has_ended(own_code, code):
+    script = "from hf_diloco.processes import lifecycle; lifecycle.report_incomplete('lost', 78); print('saved')"
+    ended = subprocess.run([*GUARD, sys.executable, "-c", f"{script}; exit({own_code})"], capture_output=True)
+    assert (ended.returncode, ended.stdout) == (code, b"saved\n")
+
+
 def test_reported_exit_code_passes_through_a_launcher():
     rank = "from hf_diloco.processes import lifecycle; lifecycle.report_exit_code(78)"
     assert subprocess.call([*GUARD, "sh", "-c", '"$@"; exit 1', "sh", sys.executable, "-c", rank]) == 78

@@ -85,8 +85,8 @@ class LearnerProcesses:
 
     def result(self, stopped_exit_code: int) -> int:
         """Return the command's exit code. A graceful stop returns `stopped_exit_code` instead, unless that is 0."""
-        code = self.exit_code or 0
         events = lifecycle.read(self._events)
+        code = self.exit_code or lifecycle.exit_code_of_success(events)
         if lifecycle.has_hung(events):
             return KILLED
         states = lifecycle.last_states(events)

@@ -57,6 +57,7 @@ class EventKind(enum.IntEnum):
     RAISED = 10  # describes the exception that is ending the process
     RANK_KILLED = 11  # describes the signal that ended a rank, which only its launcher knows
     SUSPENDED = 12  # the learner exits before the end of training, because of `hf-diloco stop`
+    INCOMPLETE = 13  # the run's model lacks a result of the script; gives the exit code to use if the script succeeds
 
 
 FAILURES = (EventKind.FAILED, EventKind.DISRUPTED, EventKind.LOST_RANK)
@@ -142,6 +143,12 @@ def report_exit_code(code: int) -> None:
     report(EventKind.EXIT_CODE, str(code))
 
 
+def report_incomplete(reason: str, code: int) -> None:
+    """Make the guard exit with `code` even if the command succeeds, so that the script can first save its results."""
+    report(EventKind.INCOMPLETE, str(code))
+    report_cause(EventKind.RAISED, Cause(Relevance.ORIGIN, reason, reason, is_of_run=True))
+
+
 @functools.cache
 def watch_exit() -> None:
     """Register a handler that reports how this process exits. Idempotent."""
@@ -180,6 +187,11 @@ def has_hung(events: Iterable[Event]) -> bool:
 def exit_code(events: Iterable[Event]) -> int | None:
     """Return the first exit code that was passed to `report_exit_code`, if any."""
     return next((int(event.detail) for event in events if event.kind is EventKind.EXIT_CODE), None)
+
+
+def exit_code_of_success(events: Iterable[Event]) -> int:
+    """Return the exit code that was passed to `report_incomplete`, or 0."""
+    return next((int(event.detail) for event in events if event.kind is EventKind.INCOMPLETE), 0)
 
 
 def local_saves(events: Iterable[Event]) -> list[str]:

@@ -10,6 +10,7 @@ from transformers import TrainerCallback
 
 from hf_diloco.core import auxiliary
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.processes import lifecycle
 from hf_diloco.storage.saved_run import run_at_step
 from hf_diloco.syncer import service
 from hf_diloco.syncer.export.model_directory import export_checkpoint
@@ -18,6 +19,14 @@ from hf_diloco.syncer.learners.amendments import Amendments
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
 
 WARNING = "RUN_DIR/model may lack the change"
+
+
+@pytest.fixture
+def failures(monkeypatch):
+    """Collect the exit codes with which learners will fail after their scripts have ended."""
+    codes = []
+    monkeypatch.setattr(lifecycle, "report_incomplete", lambda reason, code: codes.append(code))
+    return codes
 
 
 def with_state(trainer):
@@ -157,7 +166,7 @@ def test_missing_file_of_frozen_parameters_is_an_error(run):
         dict(saved.auxiliary_tensors)
 
 
-def test_edit_that_is_not_finite_is_left_out_with_a_warning(run, caplog):
+def test_edit_that_is_not_finite_is_left_out_with_a_warning(run, caplog, failures):
     run = run()
     trainer = learner(run, 0, table(16), max_steps=2)
     at_last_step(trainer, lambda model: (prune(model), model.layers[2].bias.data.fill_(torch.nan)))
@@ -165,6 +174,7 @@ def test_edit_that_is_not_finite_is_left_out_with_a_warning(run, caplog):
     assert exported(run)["layers.2.bias"].isfinite().all()
     assert not exported(run)["layers.0.weight"][0].any()
     assert "'layers.2.bias' at the last step" in caplog.text
+    assert not failures
 
 
 def test_learner_with_rejected_updates_cannot_replace_trained_weights(run, caplog):
@@ -190,7 +200,7 @@ def test_learner_warns_if_the_syncer_fails_between_the_upload_and_the_second_sav
 
 
 @pytest.mark.parametrize("failure", ["link breaks", "callback is too slow"])
-def test_lost_amendment_leaves_a_model_and_a_warning(run, monkeypatch, caplog, failure):
+def test_lost_amendment_leaves_a_model_and_fails_the_learner(run, monkeypatch, caplog, failures, failure):
     def fail_and_write(model):
         if failure == "link breaks":
             run.hub.drop(0, "the network failed")
@@ -207,3 +217,4 @@ def test_lost_amendment_leaves_a_model_and_a_warning(run, monkeypatch, caplog, f
     run.train(trainer)
     assert (exported(run)["frozen"].item(), trainer.model.frozen.item()) == (0, 2)
     assert WARNING in caplog.text
+    assert failures == [78]

@@ -16,6 +16,8 @@ from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.model.changes import ChangeDetector
 from hf_diloco.learner.model.stored import Stored
+from hf_diloco.processes import lifecycle
+from hf_diloco.processes.target import NOT_ATTACHABLE
 
 logger = logging.getLogger(__name__)
 
@@ -33,6 +35,7 @@ class LastStep:
         self._checksums: dict[str, int] = {}  # of the trained weights, after the last `on_step_end`
         self._unsaved: set[str] = set()
         self._values: dict[str, Tensor] = {}
+        self._has_upload_failed = False
         self.awaits_train_end = False  # Trained weights are edited, and that event may still swap them back.
 
     def finish_first(self, ending: Callable[[], None]) -> None:
@@ -84,18 +87,22 @@ class LastStep:
         usable = {name: one for name, one in values.items() if one.shape == self._shapes.get(name) and is_finite(one)}
         if self._link is not None and self._link.amend(usable, self._member.shutdown.interrupted):
             self._unsaved -= usable.keys()
+        else:
+            self._has_upload_failed = bool(usable)
         if dist.is_initialized():  # `on_train_end` may destroy the process group.
             self._member.learner.wait_for_leader()
 
-    def warn_if_unsaved(self) -> None:
-        """Tell the user about an edit that was invalid or whose upload has failed."""
-        if self._unsaved and self._link is not None:
-            logger.warning(
-                "%s A callback has changed %r at the last step, but the syncer has not confirmed that it is saved, so "
-                "RUN_DIR/model may lack the change. Use the model that the script saves.",
-                self._member,
-                min(self._unsaved),
-            )
+    def report_unsaved(self) -> None:
+        """Tell the user about an invalid edit. After a failed upload, the learner also fails when its script ends."""
+        if not self._unsaved or self._link is None:
+            return
+        problem = (
+            f"A callback has changed {min(self._unsaved)!r} at the last step, but the syncer has not confirmed that it "
+            "is saved, so RUN_DIR/model may lack the change. Use the model that the script saves."
+        )
+        logger.warning("%s %s", self._member, problem)
+        if self._has_upload_failed:
+            lifecycle.report_incomplete(problem, NOT_ATTACHABLE)
 
     def _on_any_rank(self, names: set[str]) -> set[str]:
         return set().union(*self._member.data.gather(names))
