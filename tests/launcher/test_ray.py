@@ -2,11 +2,13 @@
 
 import signal
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from hf_diloco import RayBackend, Run
 from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.ray.outputs import Workspace
 from hf_diloco.launcher.ray.resources import count_fitting, learner_specs, require_feasible
 
 TRAIN = Path(__file__).parents[1] / "cli" / "unedited.py"
@@ -44,6 +46,18 @@ def test_impossible_resource_requests_are_rejected():
         require_feasible(specs(gpus_per_learner=16), NODES)
     with pytest.raises(ConfigError, match="8 processes cannot be divided evenly among 3 nodes"):
         specs(3, gpus_per_learner=8)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_failed_copy_is_a_failure_unless_the_user_has_skipped_it(tmp_path, monkeypatch, is_cancelled):
+    from hf_diloco.launcher.ray.collector import Collector  # needs Ray
+
+    monkeypatch.setattr("ray.nodes", lambda: [{"Alive": True, "NodeID": "a"}])
+    monkeypatch.setattr(Collector, "_submit", Mock(side_effect=OSError("the disk has failed")))
+    collector = Collector(tmp_path / "run", Mock(), lambda: is_cancelled)
+    collector.collect([Workspace("a", "a", tmp_path / "node", started_ns=0)], tmp_path)
+    assert collector.has_failed != is_cancelled
 
 
 @pytest.mark.distributed

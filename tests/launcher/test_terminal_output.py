@@ -120,3 +120,16 @@ def test_failure_is_shown_promptly_and_in_the_summary(output_of):
 
 def test_local_save_is_no_plain_success(output_of):
     assert "local parameters, not the global model, to out/final." in output_of(World(60, 2, local_saves=["out/final"]))
+
+
+@pytest.mark.parametrize("lacks_outputs", [False, True])
+def test_run_fails_if_its_backend_cannot_fetch_the_results(output_of, monkeypatch, lacks_outputs):
+    def stop_and_fetch(self):
+        stop_all(self)
+        self.lacks_outputs = lacks_outputs
+
+    results, stop_all = [], local.LocalRun.stop_all
+    monkeypatch.setattr(local.LocalRun, "stop_all", stop_and_fetch)
+    monkeypatch.setattr(local.LocalRun, "_summarize", lambda self, result, seconds: results.append(result))
+    output_of(World(60, 2))
+    assert [(result.finished, result.ok) for result in results] == [(True, not lacks_outputs)]

@@ -61,6 +61,7 @@ class Supervisor(abc.ABC):
     ) -> None:
         self.directory = directory
         self.notices = Notices(directory.tape)
+        self.lacks_outputs = False  # A backend could not fetch the files that the scripts wrote.
         self.reporter: Reporter = LogReporter()
         self.syncer: Worker | None = None
         self.shards: list[Worker] = []  # from shard 1; the syncer itself is shard 0
@@ -390,7 +391,7 @@ class Supervisor(abc.ABC):
             model_dir=self.directory.model if self.directory.model.is_dir() else None,
             local_saves=tuple(dict.fromkeys(path for one in self.learners for path in one.process.local_saves())),
             resumable=not finished and self.directory.has_checkpoints,
-            is_incomplete=finished and is_incomplete(self.directory.load_status()),
+            is_incomplete=finished and (self.lacks_outputs or is_incomplete(self.directory.load_status())),
         )
 
     def _summarize(self, result: RunResult, seconds: float) -> None:

@@ -27,9 +27,13 @@ class Collector:
         run_dir: The run directory.
         reporter: Receives progress and error messages.
         is_cancelled: Returns whether the user has asked to skip the remaining files.
+
+    Attributes:
+        has_failed: Whether some files could not be copied, although the user did not skip them.
     """
 
     def __init__(self, run_dir: Path, reporter: Reporter, is_cancelled: Callable[[], bool]) -> None:
+        self.has_failed = False
         self._run_dir = run_dir
         self._reporter = reporter
         self._is_cancelled = is_cancelled
@@ -67,6 +71,7 @@ class Collector:
         try:
             yield
         except (ray.exceptions.RayError, DiLoCoError, OSError) as error:
+            self.has_failed |= not self._is_cancelled()
             self._reporter.message(
                 f"Not all files were copied from {workspace.host}: {error}. Copy them from {workspace.path} on that "
                 "node before Ray deletes the directory.",

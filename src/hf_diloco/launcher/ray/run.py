@@ -136,6 +136,7 @@ class RayRun(Supervisor):
         num_requests = self._num_stop_requests
         collector = Collector(self.directory.path, self.reporter, lambda: self._num_stop_requests > num_requests)
         collector.collect(list(first_of_node.values()), self._destination)
+        self.lacks_outputs = collector.has_failed
 
     def _common(self) -> dict[str, str]:
         """Return the variables that every remote process needs: the auth token and the transport."""
