@@ -13,6 +13,7 @@ from trainers import adapter, make_trainer
 from transformers import ProgressCallback, TrainerCallback, TrainerState
 
 from hf_diloco import recipe_step
+from hf_diloco.errors import UnsupportedError
 from hf_diloco.integrations.trainer.adapter import _set_length
 from hf_diloco.integrations.trainer.callbacks.step_warnings import StepWarnings, is_far_behind
 from hf_diloco.integrations.trainer.console import Console
@@ -231,3 +232,20 @@ def test_progress_by_epochs_does_not_move_in_the_steps_of_a_batch_that_was_too_l
     seen = AfterStep(trainer, lambda state: state.max_steps)
     run.train(trainer)
     assert seen.results == [6] * 6
+
+
+def test_shortened_epochs_are_refused_and_train_as_many_steps_with_max_steps(run):
+    def shortened(run, learner_id, **length):
+        trainer = learner(run, learner_id, table(32), **length)
+        AfterStep(trainer, lambda state: setattr(trainer.control, "should_epoch_stop", state.global_step % 3 == 0))
+        return trainer
+
+    by_epochs, by_steps = run("by epochs"), run("by steps")
+    (plain := shortened(by_epochs, None, num_train_epochs=2)).train()
+    refused = shortened(by_epochs, 0, num_train_epochs=2)
+    by_epochs.thread.start()
+    with pytest.raises(UnsupportedError, match=r"should_epoch_stop.*Set max_steps"):
+        refused.train()
+    adapter(refused).close()
+    by_steps.train(joined := shortened(by_steps, 0, max_steps=plain.state.global_step))
+    assert len(batches(joined)) == len(batches(plain)) == 6

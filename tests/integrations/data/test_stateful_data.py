@@ -14,12 +14,12 @@ from datasets.distributed import split_dataset_by_node
 from test_custom_loaders import describe, read_stream, with_loader
 from test_distributed_data import batches, learner, stream, table
 from torch.utils.data import DataLoader, Dataset, IterableDataset
-from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoPlugin, shard_dataset
 from hf_diloco.data.sources.samplers import NotDistributableError
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared import distribution
+from hf_diloco.integrations.trainer.data import TrainerData
 from hf_diloco.learner.randomness import reseed_dataset
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
@@ -141,17 +141,12 @@ class Rotates(Dataset):
         return {"input_ids": torch.tensor([(index + 5 * self.epoch) % 24])}
 
 
-class RestartsEpochLoop(TrainerCallback):
-    """Ends Trainer's epoch within the run's epoch, as a resume with the step of another learner's share does."""
-
-    def on_step_end(self, args, state, control, **kwargs):
-        control.should_epoch_stop |= state.global_step == 2
-
-
-def test_dataset_keeps_the_epoch_of_the_run_when_trainer_starts_its_next_one(run):
+def test_dataset_keeps_the_epoch_of_the_run_when_trainer_starts_its_next_one(run, monkeypatch):
+    # Trainer's epoch ends within the run's, as after a resume with the step of another learner's share.
+    steps, after_step = itertools.count(1), TrainerData.after_step
+    monkeypatch.setattr(TrainerData, "after_step", lambda self: after_step(self) | (next(steps) == 2))
     run = run()
     trainer = with_loader(run, 0, lambda prepare: prepare(DataLoader(Rotates(), 4)), num_train_epochs=1)
-    trainer.add_callback(RestartsEpochLoop())
     run.train(trainer)
     assert torch.cat(trainer.recorder.batches).flatten().tolist() == list(range(24))
 

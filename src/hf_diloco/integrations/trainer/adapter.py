@@ -170,6 +170,7 @@ class TrainerAdapter:
 
     def _on_epoch_begin(self, original: Callable[..., Any], *_: Any) -> TrainerControl:
         assert self._session.unused_pass is not None
+        self._check_epoch_stop()
         self.trainer.control.should_epoch_stop = False
         self._begin_epoch()
         self._session.unused_pass.is_starting = True
@@ -385,7 +386,8 @@ class TrainerAdapter:
     def _show_progress(self, *, is_last: bool) -> None:
         session, member, state = self._session, self._session.member, self.trainer.state
         saved_position(state).update(run_position(member))
-        if session.data and session.data.after_step():
+        session.has_ended_epoch = session.data is not None and session.data.after_step()
+        if session.has_ended_epoch:
             self.trainer.control.should_epoch_stop = True
         if session.epochs:
             state.epoch = session.epochs.after_step(state.epoch or 0)
@@ -463,6 +465,17 @@ class TrainerAdapter:
                     f"training loop, run `pip install transformers=={TESTED_VERSIONS['transformers']}`. Otherwise, "
                     "set HF_DILOCO_DISTRIBUTE_DATA=0, and give each learner its own data."
                 )
+
+    def _check_epoch_stop(self) -> None:
+        """Raise ``UnsupportedError`` if a callback has cut short an epoch, which would change the run's length."""
+        session = self._session
+        is_cut_short = session.num_steps > 0 and self.trainer.control.should_epoch_stop and not session.has_ended_epoch
+        if is_cut_short and session.member.position.is_by_epochs:
+            raise UnsupportedError(
+                "A callback has set control.should_epoch_stop, but the learners share each epoch, so the run would "
+                "train more than the script does alone. Set max_steps to the steps that it takes alone, and start a "
+                "new run. To end the training, set control.should_training_stop instead."
+            )
 
     def _set_initial_training_values(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         prepare_arguments(self.trainer, self._plugin, distributes=self._distributes)  # the script may have changed them

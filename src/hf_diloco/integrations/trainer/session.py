@@ -94,6 +94,7 @@ class TrainerSession:
         self.num_skipped = 0
         self.intervals = Intervals(member.position, state.global_step, self.num_to_skip)
         self.has_work = True  # The run has another step for this learner.
+        self.has_ended_epoch = False  # The last step has asked Trainer to begin its next epoch.
         self.has_loaded_best = False
         self.data = TrainerData(trainer, member, hooks, ends_epochs=ends_epochs) if feed else None
         self.epochs = RunEpochs(member) if feed else None
