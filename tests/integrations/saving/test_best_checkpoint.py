@@ -184,6 +184,16 @@ def test_learner_loads_the_best_model_of_a_failed_one_on_shared_storage(run, tmp
     assert "cannot load" not in caplog.text
 
 
+def test_best_model_of_a_failed_learner_is_loaded_in_place_if_it_cannot_be_linked(run, monkeypatch):
+    weights = weights_in(crash_both(run(), [0.9]))
+    failing = Mock(side_effect=OSError("No space left on device"))
+    monkeypatch.setattr("hf_diloco.integrations.trainer.saving.best_checkpoint.link_tree", failing)
+    second = run(link_timeout_seconds=1.0)
+    second.train(trainer := selecting(second, [0.6], learner_id=1))
+    assert failing.called
+    assert_equal(trainer.model.state_dict(), weights)
+
+
 @pytest.mark.parametrize(("output_dir", "warns"), [("out", False), ("other", True)])
 def test_learner_names_a_better_model_that_another_one_saves_elsewhere(tmp_path, caplog, output_dir, warns):
     checkpoint = tmp_path / output_dir / "learner-1" / "checkpoint-2"

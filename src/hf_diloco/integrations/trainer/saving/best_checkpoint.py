@@ -140,9 +140,11 @@ class BestCheckpoint:
                 try:
                     link_tree(source, target)
                 except OSError as error:
-                    logger.warning("%s cannot keep the best checkpoint %s: %s", member, source, error)
+                    logger.info(
+                        "%s cannot link the best checkpoint %s, and uses it in place: %s", member, source, error
+                    )
             member.data.gather(None)
-        return target
+        return source if source.exists() and not target.exists() else target
 
     @contextlib.contextmanager
     def saving(self, improved: Score | None) -> Iterator[None]:
@@ -152,12 +154,16 @@ class BestCheckpoint:
         self._move_if_overwritten()
         if improved is not None:
             saved_position(state).update({_SCORE: improved._asdict(), _SHARDING: self._sharding})
-        elif self._inherited and self._inherited.match(f"{KEPT_BEST}/checkpoint-{best_step}"):
+        elif self._is_kept_elsewhere(f"checkpoint-{best_step}"):
             best_step = None  # Trainer would derive the old path from the step
         with temporarily(state, "best_global_step", best_step):
             yield
         if improved is not None:
             self._replace(improved)
+
+    def _is_kept_elsewhere(self, name: str) -> bool:
+        path, own = self._inherited, Path(self._trainer.args.output_dir)
+        return path is not None and path.name == name and os.path.abspath(path.parent) != os.path.abspath(own)
 
     def _move_if_overwritten(self) -> None:
         args, state = self._trainer.args, self._trainer.state
