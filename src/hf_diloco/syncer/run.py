@@ -44,7 +44,7 @@ from hf_diloco.storage.tape import Tape, read_events
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.data.overlap import OverlapCheck
 from hf_diloco.syncer.history.checkpointing import Checkpointer
-from hf_diloco.syncer.history.history_check import checkpoint_warning, refusal_of_checkpoint, refusal_of_running
+from hf_diloco.syncer.history.history_check import refusal_of_checkpoint, refusal_of_running
 from hf_diloco.syncer.history.pending_writes import PendingWrites, Write
 from hf_diloco.syncer.history.recipe_position import stored_recipe
 from hf_diloco.syncer.history.recovery import recover
@@ -313,10 +313,9 @@ class RunCoordinator:
         self._links.send(to_welcome, stamped(welcome, 0, time.monotonic()))
         if decision.accounted or decision.warning:
             self._links.send([learner_id], ms.CheckpointAhead(accounted=decision.accounted))
-        of_other_run = checkpoint_warning(learner_id, hello, self.ancestry, self.run_spec, self.outer_step)
-        if warning := of_other_run or decision.warning:
-            self._tape.warn(warning, [learner_id])
-            self._links.send([learner_id], ms.Notice(text=warning))
+        if decision.warning:
+            self._tape.warn(decision.warning, [learner_id])
+            self._links.send([learner_id], ms.Notice(text=decision.warning))
         self.shared_progress.join(learner_id, hello, admission, run_key)
         self._shards.open_session(learner_id)
         self._handle(learner_id, self.shared_progress.on_run_clock(learner_id, hello))

@@ -44,7 +44,7 @@ def finish(run, trainer, **options):
     assert run.syncer.status()["state"] == "finished"
 
 
-def crash(run, trainer):
+def crash(run, trainer, **options):
     """Begin a run with a learner that dies in its second step."""
 
     class Dies(TrainerCallback):
@@ -56,7 +56,7 @@ def crash(run, trainer):
     trainer.add_callback(Dies())
     run.thread.start()
     with pytest.raises(OSError, match="the machine is lost"):
-        trainer.train()
+        trainer.train(**options)
     adapter(trainer).close()
 
 
@@ -143,6 +143,33 @@ def test_copy_of_a_checkpoint_is_recognized_in_another_form(tmp_path):
     LlamaForSequenceClassification(make_model().config).save_pretrained(tmp_path / "other")
     base, copy, other, missing = (stored_digest(str(tmp_path / name)) for name in ("base", "copy", "other", "missing"))
     assert (base == copy, base == other, missing) == (True, False, "")
+
+
+def test_newer_checkpoint_of_a_lost_run(run):
+    def script(run):
+        return run.trainer(0, max_steps=30)
+
+    lost = run("lost")
+    finish(lost, earlier := lost.trainer(0, max_steps=30, save_strategy="steps", save_steps=4))
+    older, newer = ({"resume_from_checkpoint": f"{earlier.args.output_dir}/checkpoint-{step}"} for step in (4, 24))
+    second = run("second")
+    crash(second, script(second), **older)
+    assert_refused(second, script(second), "from an older checkpoint.*let this learner connect first", **newer)
+    finish(second, script(second))
+    third = run("third")
+    finish(third, script(third), **newer)
+    assert latest_run(third.directory).run_spec.hello.resumed_at == 24
+
+
+def test_checkpoint_of_plain_training_that_the_first_learner_lacks(run):
+    first, second = run(), run("second")
+    plain = learner(first, None, table(200), max_steps=30, save_strategy="steps", save_steps=24)
+    plain.train()
+    resumes = {"resume_from_checkpoint": f"{plain.args.output_dir}/checkpoint-24"}
+    crash(first, learner(first, 0, table(200), max_steps=30))
+    assert_refused(first, learner(first, 1, table(200), max_steps=30), "plain training.*connect first", **resumes)
+    finish(second, trainer := learner(second, 1, table(200), max_steps=30), **resumes)
+    assert reads(trainer).total() == 6 * 4
 
 
 def test_later_learners_are_compared_with_the_first_of_their_stage(run):

@@ -6,7 +6,7 @@ from hf_diloco import SyncerConfig
 from hf_diloco.protocol.ancestry import Ancestry, Fork, Relation
 from hf_diloco.protocol.messages import Hello, Version
 from hf_diloco.storage.run_spec import RunSpec
-from hf_diloco.syncer.history.history_check import checkpoint_warning, refusal_of_checkpoint, refusal_of_running
+from hf_diloco.syncer.history.history_check import refusal_of_checkpoint, refusal_of_running
 
 pytestmark = pytest.mark.fast
 
@@ -69,11 +69,21 @@ def test_running_learner_rejoins_after_a_restore(version):
 
 
 @pytest.mark.parametrize(
-    ("run_key", "began_at", "is_refused", "warns"),
-    [("c/0/9", 0, True, True), ("c/0/9", 100, False, True), ("c/0/9", 298, False, False), ("b/6/9", 0, False, False)],
+    ("run_key", "began_at", "outer_step", "is_refused"),
+    [
+        ("c/0/9", 0, 0, True),
+        ("c/0/9", 0, 298, True),
+        ("c/0/9", 100, 0, True),
+        ("c/0/9", 100, 298, False),
+        ("c/0/9", 298, 0, False),
+        ("b/6/9", 0, 0, False),
+        ("", 0, 0, True),
+        ("", 100, 0, True),
+        ("", 300, 0, False),
+        ("", 0, 298, False),
+    ],
 )
-def test_newer_checkpoint_of_a_lost_run_is_not_replaced_silently(run_key, began_at, is_refused, warns):
+def test_newer_checkpoint_of_a_lost_run_is_not_replaced(run_key, began_at, outer_step, is_refused):
     run_spec = RunSpec.from_first(SyncerConfig(sync_every=8), 0, hello(resumed_at=began_at))
-    arguments = hello(run_key=run_key, resumed_at=300), ANCESTRY, run_spec, 0
-    assert bool(refusal_of_checkpoint(*arguments)) == is_refused
-    assert bool(checkpoint_warning(1, *arguments)) == warns
+    refusal = refusal_of_checkpoint(hello(run_key=run_key, resumed_at=300), ANCESTRY, run_spec, outer_step)
+    assert bool(refusal) == is_refused

@@ -42,31 +42,22 @@ def refusal_of_running(hello: Hello, ancestry: Ancestry, newest_step: int) -> Re
 
 
 def refusal_of_checkpoint(hello: Hello, ancestry: Ancestry, run_spec: RunSpec, outer_step: int) -> Refused | None:
-    """Refuse a learner whose checkpoint may be the only copy of a lost run, if this run began from scratch."""
-    if run_spec.hello.resumed_at or not _steps_ahead(hello, ancestry, outer_step):
+    """Refuse a learner whose checkpoint of a lost run or of plain training is ahead of this run."""
+    is_foreign = ancestry.relation(hello.run_key, hello.resumed_at) is Relation.FOREIGN
+    is_plain = bool(ancestry.run_id) and not hello.run_key
+    if not (is_foreign or is_plain):
         return None
+    began_at = run_spec.hello.resumed_at
+    outer_step = max(outer_step, began_at)  # the initial parameters may not have arrived yet
+    # The checkpoints of one run differ by a few steps. One without a run key may even be from this run.
+    num_tolerated_steps = 0 if is_foreign and not began_at else run_spec.config.sync_every
+    if hello.resumed_at <= outer_step + num_tolerated_steps:
+        return None
+    source = "another run" if is_foreign else "plain training"
+    origin = "from an older checkpoint" if began_at else "without a checkpoint"
     return Refused(
-        reason=f"This learner resumed from step {hello.resumed_at} of another run, but this run began without a "
-        f"checkpoint and is at step {outer_step}. To continue from the checkpoint, start the syncer with an empty "
+        reason=f"This learner resumed from step {hello.resumed_at} of {source}, but this run began {origin} "
+        f"and is at step {outer_step}. To continue from the checkpoint, start the syncer with an empty "
         "--run-dir and let this learner connect first. To join this run instead, start the learner without resuming.",
         is_run_lost=True,
     )
-
-
-def checkpoint_warning(
-    learner_id: int, hello: Hello, ancestry: Ancestry, run_spec: RunSpec, outer_step: int
-) -> str | None:
-    """Return a warning if the run began from a checkpoint that is much older than this learner's."""
-    outer_step = max(outer_step, run_spec.hello.resumed_at)  # the initial parameters may not have arrived yet
-    if _steps_ahead(hello, ancestry, outer_step) <= run_spec.config.sync_every:
-        return None
-    return (
-        f"Learner {learner_id} resumed from step {hello.resumed_at} of another run, but continues from this run's "
-        f"parameters of step {outer_step}. To continue from its checkpoint instead, start a new run and let this "
-        "learner connect first."
-    )
-
-
-def _steps_ahead(hello: Hello, ancestry: Ancestry, outer_step: int) -> int:
-    is_foreign = ancestry.relation(hello.run_key, hello.resumed_at) is Relation.FOREIGN
-    return max(hello.resumed_at - outer_step, 0) if is_foreign else 0
