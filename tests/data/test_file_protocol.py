@@ -235,11 +235,11 @@ def test_new_runs_continue_from_the_bookmark_of_a_checkpoint():
     assert (coverage.num_examples, coverage.num_repeated, world.warnings) == (SIZE, 0, [])
 
 
-@pytest.mark.parametrize("change", ["files", "seed", "text", "no bookmark"])
+@pytest.mark.parametrize("change", ["files", "seed", "text"])
 def test_new_run_starts_over_if_the_bookmark_does_not_fit(change):
     (world := make_world()).run(until=5)
     bookmark = world.learners[0].cursor.bookmark
-    bookmark = {"text": bookmark.replace("[[", "[[-1"), "no bookmark": ""}.get(change, bookmark)
+    bookmark = bookmark.replace("[[", "[[-1") if change == "text" else bookmark
     files = {f"other-{file}": length for file, length in FILES.items()} if change == "files" else FILES
     world = new_run(bookmark, files, seed=int(change == "seed"))
     assert finish(world)[1] == examples_of(files)

@@ -208,6 +208,18 @@ def test_new_run_continues_a_stream_of_many_files_from_a_plain_checkpoint(run, i
     assert len(batches(resumed)) == 4
 
 
+def test_new_run_continues_a_stream_that_an_earlier_run_has_read_in_order(run):
+    first, second = run(), run("second")
+    saving = {"save_strategy": "steps", "save_steps": 4}
+    plain = learner(first, None, stream(96, 12), max_steps=12, **saving)
+    plain.train()
+    earlier = learner(first, 0, stream(96, 12), max_steps=8, output_dir=str(first.path / "earlier"), **saving)
+    first.train(earlier, resume_from_checkpoint=f"{plain.args.output_dir}/checkpoint-4")
+    later = learner(second, 0, stream(96, 12), max_steps=12)
+    second.train(later, resume_from_checkpoint=f"{earlier.args.output_dir}/checkpoint-8")
+    assert batches(later) == batches(plain)[8:]
+
+
 @pytest.mark.parametrize("num_shards", [6, 4])
 def test_checkpoint_holds_the_position_in_an_unchanged_stream_of_shards(run, num_shards):
     first, second = run(), run("second")

@@ -264,8 +264,9 @@ class Distribution:
         """Return whether a stream of files is read in the script's order, in which its checkpoint has a position."""
         if spec.shards is None or not spec.start or hello.bookmark:
             return False
-        # A checkpoint of plain training does not say which files were read, so reading by file would repeat them.
-        if not hello.run_key and hello.num_shards is None:
+        # A checkpoint without a bookmark was trained in that order, and reading by file would repeat its examples.
+        # Only a checkpoint of plain training has no position in a partition.
+        if hello.run_key or hello.num_shards is None:
             return True
         # If the readers would share the files, reading in order is no slower.
         num_readers = self._run_spec.config.expected_learners * spec.shards.num_readers
