@@ -258,6 +258,7 @@ class RunCoordinator:
             awaits_stage=self.run_spec.awaits_stage(self._run_key),
             has_merged=self.ledger.num_merges > 0 and self.view.phase is RunPhase.TRAINING,
             exported=self._directory.model,
+            is_pretrained=self.initial_model.complete and not self.view.is_from_scratch,
         )
 
     def join(self, learner_id: int, hello: ms.Hello, admission: Admission) -> None:

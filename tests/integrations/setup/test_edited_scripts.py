@@ -137,6 +137,26 @@ def test_edited_base_model(run, tmp_path):
     finish(other, script(other, "right"))
 
 
+def test_edited_base_model_whose_files_cannot_be_compared(run, tmp_path):
+    for seed, name in enumerate(["wrong", "right"]):
+        model = make_model(seed)
+        torch.nn.init.normal_(model.model.norm.weight)  # as after training
+        model.config.save_pretrained(tmp_path / name)
+        torch.save(model.state_dict(), tmp_path / name / "pytorch_model.bin")
+
+    def script(run, name):
+        return run.trainer(0, model=LlamaForCausalLM.from_pretrained(tmp_path / name))
+
+    first_stage(run, model=LlamaForCausalLM.from_pretrained(tmp_path / "wrong"))
+    second = run(may_extend=True)
+    assert_refused(second, script(second, "right"), "another --run-dir.*under the same name")
+    finish(second, script(second, "wrong"))
+    other = run("other")
+    crash(other, script(other, "right"))
+    assert_refused(other, script(other, "wrong"), "another --run-dir.*under the same name")
+    finish(other, script(other, "right"))
+
+
 def test_copy_of_a_checkpoint_is_recognized_in_another_form(tmp_path):
     make_model().save_pretrained(tmp_path / "base")
     make_model().bfloat16().save_pretrained(tmp_path / "copy", max_shard_size="2KB")

@@ -55,7 +55,7 @@ RESULTS: dict[Kind, Result] = {
     "attention": Result.HARMLESS,
     "loading": Result.HARMLESS,  # The dtype, the path and the quantization matter only through the weights.
     "precision": Result.REPORTED,  # The dtype of the trained weights, which FSDP2 and DeepSpeed may raise.
-    "unverified checkpoint": Result.REPORTED,  # It has another name, and its files cannot be compared.
+    "unverified checkpoint": Result.REPORTED,  # It has another name, in a run from scratch or from a checkpoint.
     "configuration": Result.NEW_STAGE,  # such as the RoPE settings
     "tokenizer": Result.NEW_STAGE,  # The chat template, or extra tokens.
     "dropout": Result.NEW_STAGE,  # of an adapter
@@ -93,6 +93,7 @@ class JoinedRun:
     awaits_stage: bool = False  # The next process that starts begins a stage.
     has_merged: bool = False  # The run has merged steps, and has not finished.
     exported: Path | None = None  # The directory of its exported model
+    is_pretrained: bool = False  # It has its first weights, and they were trained.
 
 
 class Admission(NamedTuple):
@@ -141,7 +142,7 @@ def _differences(run: JoinedRun, learner_id: int, hello: Hello, wrong_declaratio
             "same version on both.",
         )
     yield from trait_differences(run_spec, hello)
-    yield from weight_differences(run_spec, hello, run.exported)
+    yield from weight_differences(run_spec, hello, run.exported, is_pretrained=run.is_pretrained)
     if reason := _steps_mismatch(run_spec, hello):
         yield Difference("length", reason)
     if reason := _shards_mismatch(run_spec, hello) or wrong_declaration:

@@ -45,8 +45,13 @@ def trait_differences(run_spec: RunSpec, hello: Hello) -> Iterator[Difference]:
             yield Difference("renamed", f"Its model is not the run's: {clause}. {remedy}")
 
 
-def weight_differences(run_spec: RunSpec, hello: Hello, exported: Path | None = None) -> Iterator[Difference]:
-    """Compare the weights that a learner has loaded with the run's first ones, or with those that it has exported."""
+def weight_differences(
+    run_spec: RunSpec, hello: Hello, exported: Path | None = None, *, is_pretrained: bool = False
+) -> Iterator[Difference]:
+    """Compare the weights that a learner has loaded with the run's first ones, or with those that it has exported.
+
+    ``is_pretrained`` means that the run has its first weights, and that they were trained.
+    """
     who = f"learner {run_spec.learner_id} (first in this run)"
     if difference := first_difference(dict(run_spec.hello.shapes), dict(hello.shapes)):
         text = f"Its model has a different layout from that of {who}: {difference}. Load the same model everywhere."
@@ -60,13 +65,16 @@ def weight_differences(run_spec: RunSpec, hello: Hello, exported: Path | None = 
             "random, call set_seed() with the same seed on every learner before it creates the model.",
         )
     elif not (hello.resumed_at or hello.held or hello.adapters):  # The base of an adapter is frozen.
-        yield from _other_checkpoint(run_spec, hello, exported)
+        yield from _other_checkpoint(run_spec, hello, exported, is_pretrained=is_pretrained)
 
 
-def _other_checkpoint(run_spec: RunSpec, hello: Hello, exported: Path | None) -> Iterator[Difference]:
+def _other_checkpoint(
+    run_spec: RunSpec, hello: Hello, exported: Path | None, *, is_pretrained: bool
+) -> Iterator[Difference]:
     """Yield a difference if a new process has loaded another model, whose weights the run's would replace.
 
-    Machines store one model under different paths, and new layers are random, so the files have to differ too.
+    Machines store one model under different paths, and new layers are random, so the files have to differ too. If
+    they cannot be compared, as with ``cache_dir=`` or a ``.bin`` file, the name of a pre-trained model decides.
     """
     first = run_spec.hello
     own, shared = _loading(hello.traits), _loading(first.traits)
@@ -79,10 +87,12 @@ def _other_checkpoint(run_spec: RunSpec, hello: Hello, exported: Path | None) ->
     is_verified = own_files and shared_files and not first.resumed_at
     if is_verified or own_name != shared_name:
         other = "with other weights than the run began with" if own_name == shared_name else f"instead of {shared_name}"
+        is_other_model = is_verified or (is_pretrained and not first.resumed_at)
+        how = "" if is_verified else " under the same name, because their files cannot be compared"
         yield Difference(
-            "pre-trained weights" if is_verified else "unverified checkpoint",
+            "pre-trained weights" if is_other_model else "unverified checkpoint",
             f"Its checkpoint is {own_name} {other}, but the run's weights replace those that a learner loads. To train "
-            "another model, start a new run with another --run-dir. Otherwise, load the run's.",
+            f"another model, start a new run with another --run-dir. Otherwise, load the run's{how}.",
         )
 
 
