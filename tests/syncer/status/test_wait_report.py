@@ -56,6 +56,19 @@ def test_time_left_follows_the_speed_since_a_site_has_returned():
     assert estimates[-1] == pytest.approx(run.saved_at - asked_at, rel=0.5)
 
 
+def test_time_left_does_not_count_the_work_of_an_outage_as_speed():
+    members = [Member(0, "a", [], linked_at=1), Member(1, "b", [], linked_at=2)]
+    report = WaitReport(Mock(**{"members.connected.return_value": members}), Mock(), Mock(), Mock())
+    for now in range(3, 20):
+        # Each learner has trained 20 % of the run while the syncer was down, and reports that after its next step.
+        reporting = members[: (now >= 5) + (now >= 8)]
+        for member in reporting:
+            member.progressed_at = now
+        status = Status(progress=0.2 * len(reporting) + now / 1000)
+        report.describe(status, now)
+    assert status.ends_in_seconds == pytest.approx(1000 * (1 - status.progress))
+
+
 @pytest.mark.parametrize("kind", ["crash", "preemption"])
 def test_hour_of_waiting_for_a_lost_site_is_shown(kind):
     run = LostSite(kind)

@@ -39,6 +39,7 @@ class WaitReport:
         self._began_at: dict[_Key, float] = {}
         self._recorded: set[_Key] = set()
         self._progress_rate = Rate()
+        self._measured: set[tuple[int, float]] = set()  # the learners that have reported, and when they connected
         # By reason, when each learner was told. None stands for the syncer's log.
         self._told_at: dict[WaitReason, dict[int | None, float]] = {}
 
@@ -119,6 +120,12 @@ class WaitReport:
         # the wait does not lower the speed that is measured once the learner is back.
         if any(wait.reason in (WaitReason.ONLY_READER, WaitReason.RESTART) for wait in self._waits.values()):
             self._progress_rate = Rate()
+        # The first report of each learner adds all that it has trained during an outage, which would count as speed.
+        connected = self._rounds.members.connected()
+        reporting = {(one.learner_id, one.linked_at) for one in connected if (one.progressed_at or 0.0) > one.linked_at}
+        if reporting - self._measured:
+            self._progress_rate = Rate()
+        self._measured = reporting
         per_second = self._progress_rate.of(progress, now)
         return (1 - progress) / per_second if per_second is not None and per_second > 0 else None
 
