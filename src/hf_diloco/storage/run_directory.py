@@ -170,7 +170,7 @@ class RunDirectory:
                     f"The run directory {self.path} is in use by {holder}. Stop that run, or choose another --run-dir."
                 )
             os.ftruncate(descriptor, 0)
-            os.pwrite(descriptor, f"the syncer with pid {os.getpid()} on {socket.gethostname()}\n".encode(), 0)
+            os.pwrite(descriptor, _holder(os.getpid(), socket.gethostname()), 0)
             undo_interrupted_replacements(self.checkpoints)
         except BaseException:
             os.close(descriptor)
@@ -188,6 +188,14 @@ class RunDirectory:
             except OSError as error:
                 return error.errno in _LOCKED or self._has_heartbeat()
         return self._is_used_by_other_host()
+
+    def has_new_syncer(self, status: status_file.Status) -> bool:
+        """Return whether a syncer is using the directory, and is not the one that wrote ``status``."""
+        try:
+            holder = self._lock.read_bytes()
+        except OSError:
+            return False
+        return bool(status.pid) and holder != _holder(status.pid, status.host) and self.is_in_use()
 
     def _acquire(self, descriptor: int) -> bool:
         for _ in range(_NUM_LOCK_ATTEMPTS):
@@ -398,3 +406,8 @@ class RunDirectory:
             return status_file.load_status(self.status)
         except (OSError, TypeError, ValueError):
             return {}
+
+
+def _holder(pid: int | None, host: str | None) -> bytes:
+    """Return the content of the lock file."""
+    return f"the syncer with pid {pid} on {host}\n".encode()

@@ -27,6 +27,7 @@ from hf_diloco.systems import is_linux
 
 NAME = "status.json"
 NO_SYNCER, SILENT = "no syncer", "silent"  # set by the reader: the syncer has died, or has not written recently
+STARTING = "starting"  # set by `hf-diloco status`: a new syncer has yet to replace the status of the previous one
 OVER = ("finished", "stopped")  # states after which the status no longer changes
 DISK_WAIT = "disk"  # the reason of a wait for a write on any syncer shard
 _LIVE_VALUES = ("ends_in_seconds", "bytes_received_per_second", "bytes_sent_per_second", "tokens_per_second")

@@ -10,6 +10,7 @@ import pytest
 
 from hf_diloco.links.port import inquiry
 from hf_diloco.processes.silence import is_briefly_busy
+from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import without_live_values, write_status
 from hf_diloco.syncer.monitoring.formatting import plain_lines
 from hf_diloco.syncer.monitoring.metrics import numbers
@@ -43,6 +44,23 @@ def test_learners_are_not_shown_as_training_after_syncer_exits(tmp_path, written
         "  learner 1: left, 0 tokens merged",
     ]
     assert not {"ends_in_seconds", "learner_tokens_per_second"} & numbers(status).keys()
+
+
+@pytest.mark.parametrize(("written", "shown"), [("training", "no syncer"), ("stopped", "stopped")])
+def test_run_whose_next_syncer_is_starting_needs_no_resume(tmp_path, capsys, written, shown):
+    directory = RunDirectory(tmp_path)
+    directory.status.write_text(json.dumps({"state": written, "host": socket.gethostname(), "pid": 2**40}))
+    with directory:
+        show_status(str(tmp_path))
+        printed = capsys.readouterr()
+        assert (printed.out.split()[0], printed.err) == ("starting", "")
+    assert ask_status(str(tmp_path))["state"] == shown
+
+
+def test_syncer_that_has_stopped_its_run_is_not_shown_as_starting(tmp_path):
+    with RunDirectory(tmp_path) as directory:
+        write_status(directory.status, {"state": "stopped"})
+        assert ask_status(str(tmp_path))["state"] == "stopped"
 
 
 def ask_listener(path):

@@ -9,7 +9,7 @@ import typer
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.status_file import NO_SYNCER, OVER, Status, as_status
+from hf_diloco.storage.status_file import NO_SYNCER, OVER, STARTING, Status, as_status
 from hf_diloco.syncer.monitoring.formatting import network_of_learner, rate, size
 from hf_diloco.syncer.monitoring.status import ask_status, is_address, show_status
 
@@ -36,7 +36,7 @@ def _how_to_join(run: str) -> str:
     from hf_diloco.launcher.instructions import TOKEN_COPY, join_command, join_instructions  # slow to import
 
     found = as_status(ask_status(run))
-    if not found:
+    if not found or found.state == STARTING:
         raise DiLoCoError(f"The syncer of {run} is still starting. Try again in a moment.")
     if (state := found.state) in OVER:
         raise DiLoCoError(f"The run in {run} has {state}: there is no syncer to join.")

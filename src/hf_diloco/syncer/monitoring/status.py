@@ -19,6 +19,7 @@ from hf_diloco.storage.status_file import Status, as_status
 from hf_diloco.syncer.monitoring.formatting import plain_lines
 from hf_diloco.syncer.monitoring.periodic import PeriodicStatus
 from hf_diloco.syncer.monitoring.result import kept_model_lines
+from hf_diloco.systems import is_linux
 
 _ANSWER_SECONDS = 5.0
 
@@ -134,7 +135,7 @@ def _ask(address: str) -> dict[str, Any]:
 def _read(run_dir: Path) -> dict[str, Any]:
     check_format(run_dir)
     try:
-        return status_file.load_status(run_dir / status_file.NAME)
+        values = status_file.load_status(run_dir / status_file.NAME)
     except FileNotFoundError:
         from hf_diloco.storage.run_directory import RunDirectory
 
@@ -149,3 +150,15 @@ def _read(run_dir: Path) -> dict[str, Any]:
         raise ConfigError(f"{run_dir} is not a run directory. Pass the --run-dir of a run.") from None
     except (OSError, TypeError, ValueError) as error:
         raise DiLoCoError(f"The status of the run cannot be read: {error}") from error
+    if _is_starting(run_dir, as_status(values)):
+        values |= {"state": status_file.STARTING, "stalled_because": None}
+        values.pop("written_at", None)
+    return values
+
+
+def _is_starting(run_dir: Path, status: Status) -> bool:
+    if not is_linux() or status.state not in ("stopped", status_file.NO_SYNCER, status_file.SILENT):
+        return False
+    from hf_diloco.storage.run_directory import RunDirectory
+
+    return RunDirectory(run_dir, create=False).has_new_syncer(status)
