@@ -33,6 +33,7 @@ SEEDS = {
     "a loop that sets its own rate starts again after a stop": 2693,
     "a loop that accumulates by hand reads the recipe's step": 2401,
     "a machine has another token budget": 2643,
+    "a loop without accumulation has steps to spare": 9,
 }
 NUM_REMEDY_CASES = 25
 

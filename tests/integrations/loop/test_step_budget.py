@@ -29,6 +29,19 @@ def test_examples_end_with_the_last_step_although_speeds_are_misjudged_and_work_
     assert num_trained == pytest.approx(NUM_STEPS, abs=2)
 
 
+@pytest.mark.parametrize("num_learners", [2, 4])
+def test_batch_returns_to_the_recipe_once_a_loop_without_accumulation_has_its_reserve(num_learners):
+    budget, num_trained, combined_shares = StepBudget(NUM_STEPS, 0), 0, []
+    budget.has_longer_steps = False
+    while num_trained < NUM_STEPS:
+        schedule = HALF._replace(batch_share=1 / num_learners, progress=num_trained / NUM_STEPS)
+        combined_shares.append(num_learners * budget.share_until_last_step(schedule))
+        num_trained += combined_shares[-1]
+        budget.num_taken += 1
+    assert budget.num_left == pytest.approx(32 * (1 - 1 / num_learners), abs=1)
+    assert combined_shares[-20:] == pytest.approx([1] * 20, abs=0.02)
+
+
 def test_run_by_epochs_leaves_steps_for_work_that_is_lost_at_its_end():
     budget, num_trained = StepBudget(NUM_STEPS, 0), 0
     while num_trained < NUM_STEPS:
