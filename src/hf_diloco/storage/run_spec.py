@@ -18,6 +18,7 @@ from hf_diloco.protocol.length import Epochs, LoopSteps, RecipeSteps, RunLength,
 from hf_diloco.protocol.link_meter import probe_bytes
 from hf_diloco.protocol.messages import Hello, Welcome
 from hf_diloco.protocol.recipe_batch import RecipeBatch
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.protocol.syncer.transfers.flow import min_num_fragments
 from hf_diloco.storage import events
 from hf_diloco.storage.stored_hello import StoredHello
@@ -208,14 +209,22 @@ class RunSpec:
         )
 
     def extend(self, learner_id: int, hello: Hello) -> bool:
-        """Increase ``total_steps`` if the first learner restarts with a smaller batch size and so needs more steps.
+        """Increase ``total_steps`` if a learner needs more steps for its own epochs, and return whether it does.
 
-        This happens when ``auto_find_batch_size`` runs out of memory. ``total_steps`` is never decreased, because a
-        relaunched learner starts with the original batch size again. Returns whether the run was extended.
+        The first learner does when ``auto_find_batch_size`` runs out of memory, and another one if its site has more
+        data. ``total_steps`` is never decreased, because a relaunched learner starts with its original batch size.
         """
         assert self.config.total_steps is not None
-        sets_length = learner_id == self.learner_id and self.hello.steps_from_epochs and hello.steps_from_epochs
-        if not sets_length or self.length.unit is not Unit.STEPS or (hello.total_steps or 0) <= self.config.total_steps:
+        if self.length.unit is not Unit.STEPS or not hello.steps_from_epochs:
+            return False
+        own_steps = hello.total_steps or 0
+        if learner_id == self.learner_id:
+            needs_more = own_steps > self.config.total_steps
+        else:
+            # A length that the user has lowered stays.
+            longest = max([self.config.total_steps, *self.earlier_lengths])
+            needs_more = hello.has_own_data and own_steps > (1 + LENGTH_TOLERANCE) * longest
+        if not needs_more:
             return False
         self.config = dataclasses.replace(self.config, total_steps=hello.total_steps)
         return True

@@ -240,7 +240,11 @@ class LoopSession:
         return max(state.get("epoch", 0), counted_epoch)
 
     def _step_budget(self, state: dict[str, int]) -> StepBudget:
-        num_steps = self.member.position.num_planned_steps or 1
+        position = self.member.position
+        num_steps = position.num_planned_steps or 1
+        if position.has_fixed_steps and position.num_script_steps and self.member.has_peers():
+            # Another site may need more steps for its epochs.
+            num_steps = min(num_steps, position.num_script_steps)
         num_epochs = self.setup.length.num_epochs
         epoch_step = round(num_steps * state.get("epoch", 0) / num_epochs) if num_epochs else 0
         if "num_ranks" in state and self.setup.accelerator is not None:
