@@ -291,3 +291,31 @@ def test_export_after_a_crash_has_all_readable_merges(tmp_path, monkeypatch, cap
         file.seek(first_byte)
         file.write(b"\x55" * merges[damaged]["bytes_published"])
     check_export(damaged)
+
+
+@pytest.mark.parametrize(("resumed_at", "expected"), [(0, 1), (13, 2)])
+def test_oversized_state_comes_from_the_learner_with_the_longest_history(tmp_path, monkeypatch, resumed_at, expected):
+    monkeypatch.setattr(auxiliary, "MAX_FOLLOWED_BYTES", 15)
+    world = World(tmp_path, **SETTINGS | {"sync_every": 1000})
+
+    def join(learner_id, **options):
+        learner = world.learner(learner_id, model=Drifting(), steps=ENDLESS, **options)
+        assert learner.join()
+        return learner
+
+    def deliver(learner, num_tokens, value):
+        world.models[learner.learner_id].bias.fill_(value)
+        learner.step(tokens=num_tokens)
+        learner.leave("enough", drain_seconds=DEADLINE_SECONDS, permanently=False)
+        learner.close()
+
+    join(0).leave("later", permanently=False)
+    crashed = join(1)
+    crashed.step(tokens=1000)
+    crashed.leave("lost", drain_seconds=DEADLINE_SECONDS, permanently=False)
+    deliver(join(0), 100, 1)
+    deliver(join(1, resumed_at=resumed_at), 10, 2)
+    wait_until(lambda: len(world.tape("leave")) == 4, "the goodbyes")
+    world.syncer.stop()
+    world.join()
+    assert counts(world.syncer.model()[1])[1] == expected

@@ -55,6 +55,10 @@ class AuxiliaryService:
         self._digests: dict[str, str] = {}
         self._is_saved = False
 
+        # Each learner had trained this many tokens when it last started without a checkpoint. Its oversized tensors
+        # then began again from the run's, which lack those tokens.
+        self._num_forgotten_tokens: dict[int, int] = {}
+
         # Each learner has announced these tensors, and their last values are not accepted yet.
         self._awaited: dict[int, set[str]] = {}
 
@@ -65,6 +69,8 @@ class AuxiliaryService:
         """Record that a learner has connected."""
         self._requests.pop(learner_id, None)
         self._hellos[learner_id] = hello
+        if not (hello.held or hello.resumed_at):
+            self._num_forgotten_tokens[learner_id] = self._ledger.account(learner_id).tokens_trained
         self._acceptance.join(learner_id, hello.incarnation)
 
     def leave(self, learner_id: int, *, is_final: bool) -> None:
@@ -77,6 +83,7 @@ class AuxiliaryService:
     def retire(self, learner_id: int) -> None:
         """Forget a learner that departed long ago. Its accepted values stay."""
         self._hellos.pop(learner_id, None)
+        self._num_forgotten_tokens.pop(learner_id, None)
         self._invalid.discard(learner_id)
         self._acceptance.forget(learner_id)
 
@@ -107,6 +114,7 @@ class AuxiliaryService:
             case ms.AuxiliaryUpdate():
                 if is_open:
                     num_tokens = self._ledger.account(learner_id).tokens_trained
+                    num_tokens -= self._num_forgotten_tokens.get(learner_id, 0)
                     upload = Upload(learner_id, message, self._state.unpack(payload), num_tokens, dataset)
                     self._store(self._acceptance.offer(upload))
                 if message.occasion != "training":

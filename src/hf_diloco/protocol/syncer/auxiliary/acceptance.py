@@ -19,7 +19,7 @@ class Upload(NamedTuple):
     learner_id: int
     message: ms.AuxiliaryUpdate
     values: dict[str, Any]
-    num_tokens: int = 0  # The learner has trained this many.
+    num_tokens: int = 0  # The learner has trained this many since it last started without a checkpoint.
     dataset: str = ""  # The learner reads this dataset, if the run distributes its data.
 
 
