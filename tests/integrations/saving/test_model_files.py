@@ -1,6 +1,5 @@
 """Tests that the exported model, loaded with the usual loader, behaves like the output of save_model()."""
 
-import tempfile
 from types import SimpleNamespace
 
 import peft
@@ -72,18 +71,6 @@ def test_configuration_changes_during_training_are_exported(run):
     assert exported.model.config.problem_type == "multi_label_classification"
     scores = [{row["label"]: row["score"] for row in classify("a", top_k=None)} for classify in (saved, exported)]
     assert scores[1] == pytest.approx(scores[0], abs=1e-6)
-
-
-@pytest.mark.fast
-def test_configuration_is_exported_although_the_temporary_directory_is_lost(run, monkeypatch, tmp_path):
-    class LosesDirectory(RenamesLabels):
-        def on_step_begin(self, *args, **kwargs):
-            monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "deleted"))
-            super().on_step_begin(*args, **kwargs)
-
-    run = run(expected_learners=1)
-    run.train(trainer := run.trainer(0, LosesDirectory()))
-    assert transformers.AutoConfig.from_pretrained(run.directory.model).id2label == trainer.model.config.id2label
 
 
 class FailsOnFirstBatch(TrainerCallback):

@@ -6,11 +6,9 @@ import copy
 import dataclasses
 import json
 import logging
-import os
 import re
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -53,7 +51,7 @@ def model_files(parameters: ModelParameters, processing_class: Any = None) -> di
 def changed_files(parameters: ModelParameters, known: Mapping[str, bytes]) -> dict[str, bytes]:
     """Return the configuration files that differ from ``known``, e.g. because the model has set ``problem_type``."""
     try:
-        files = _collect_anywhere(parameters)
+        files = _collect(parameters, [])
     except (OSError, TypeError, ValueError) as error:
         logger.warning("The export keeps the model's earlier configuration. The current one cannot be saved: %s", error)
         return {}
@@ -93,20 +91,12 @@ class ConfigFiles:
             self._send(changed)
 
 
-def _collect_anywhere(parameters: ModelParameters) -> dict[str, bytes]:
-    """Collect the configuration files, even if the temporary directory has filled up or was deleted during training."""
-    for parent in (None, "/dev/shm"):
-        with suppress(OSError):
-            return _collect(parameters, [], parent)
-    return _collect(parameters, [], os.curdir)
-
-
-def _collect(parameters: ModelParameters, preprocessors: Sequence[Any], parent: str | None = None) -> dict[str, bytes]:
+def _collect(parameters: ModelParameters, preprocessors: Sequence[Any]) -> dict[str, bytes]:
     model = parameters.model
     parts: tuple[ModelPart, ...] = ()
     files = {}
     paths = {}
-    with tempfile.TemporaryDirectory(prefix="hf-diloco-", dir=parent) as directory, unguarded():
+    with tempfile.TemporaryDirectory(prefix="hf-diloco-") as directory, unguarded():
         root = Path(directory)
         if is_sentence_model(model):
             parts = save_without_weights(model, root, _save_config)
