@@ -40,7 +40,7 @@ SEARCH_SEED, FIRST_SEED = 0, 101
 RECIPES = {
     "SFT": Recipe("sft", 0.004),
     "LoRA": Recipe("lora", 0.016),
-    "DPO with LoRA": Recipe("lora_dpo", 0.004, 400),
+    "DPO with LoRA": Recipe("lora_dpo", 0.004, 400, batch_size=4),  # pairs
     "Pre-training": Recipe("bpe", 0.008),
     "GRPO": Recipe("grpo", 0.004),
     "Muon": Recipe("muon", 0.008, 400),

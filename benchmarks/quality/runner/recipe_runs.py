@@ -150,8 +150,9 @@ def make_learner(recipe: Recipe, seed: int) -> Learner:
     order = torch.randperm(len(inputs), generator=torch.Generator().manual_seed(seed))
 
     def batches() -> Iterator[Examples]:
+        num_rows = learner.num_rows_per_example
         while True:
-            rows = order[learner.positions]
+            rows = order.unfold(0, num_rows, num_rows)[learner.positions].flatten()
             yield inputs[rows], targets[rows]
 
     if recipe.family:

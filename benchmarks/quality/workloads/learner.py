@@ -75,6 +75,7 @@ class Learner:
     schedule = Schedule()  # a run replaces it before each step
     step_spec = StepSpec(is_scalable=True)
     max_gradient_norm = 1.0
+    num_rows_per_example = 1
 
     def __init__(self, task: Task, data: Iterator[Examples], *, seed: int, lr: float) -> None:
         self.uses_muon = task.muon
@@ -114,7 +115,7 @@ class Learner:
     def end_step(self) -> int:
         inputs, targets = next(self._data)
         self.backward(inputs, targets)
-        self._weigh_batch(len(inputs))
+        self._weigh_batch(len(inputs) // self.num_rows_per_example)
         if self._optimizers:
             norm = nn.utils.clip_grad_norm_(self.weights.values(), 1.0, foreach=True)
             torch._foreach_mul_([weight.grad for weight in self.weights.values()], self._clipping_correction(norm))

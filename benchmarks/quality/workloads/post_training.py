@@ -83,6 +83,8 @@ def _preferences(inputs: Tensor) -> Tensor:
 class _Pairwise(FineTuning):
     """Learns to give the chosen completion of a pair a higher reward than the rejected one."""
 
+    num_rows_per_example = 2
+
     def rewards(self, tokens: Tensor, logits: Tensor) -> Tensor:
         """Return the reward of each sequence."""
         raise NotImplementedError
