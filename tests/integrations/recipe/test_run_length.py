@@ -13,7 +13,7 @@ from test_distributed_data import batches, connection, coverage, learner, reads,
 from trainers import adapter
 from transformers import TrainerCallback
 
-from hf_diloco import DiLoCoCallback
+from hf_diloco import DiLoCoCallback, shard_dataset
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.saving.results import RECORD
 from hf_diloco.integrations.trainer.stack import trainer_above
@@ -22,6 +22,7 @@ from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.damping.damper import Damper
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.syncer.learners.measure import Measure
+from hf_diloco.syncer.status.findings import is_incomplete, unread_partitions
 from hf_diloco.syncer.status.shortfall import find_shortfall, num_make_up_steps
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
@@ -112,6 +113,31 @@ def test_extension_trains_the_data_of_a_lost_site(run, no_spare_data, monkeypatc
     site.save_model()
     saved = load_file(Path(site.args.output_dir).parent / "model.safetensors")
     torch.testing.assert_close(saved, second.syncer.model()[0], atol=0, rtol=0)
+
+
+def train_partition(run, learner_id, **length):
+    """Train one of two partitions alone, and return the examples that were read and the final status."""
+    part = run(may_extend=True, start_timeout_seconds=0, finish_wait_seconds=0, link_timeout_seconds=0.1)
+    data = shard_dataset(table(24), num_shards=2, plugin=connection(part, learner_id)["plugin"])
+    part.train(trainer := learner(part, learner_id, data, **length))
+    return reads(trainer), part.directory.load_status()
+
+
+@pytest.mark.parametrize(
+    ("length", "extended"),
+    [({"num_train_epochs": 1}, {"num_train_epochs": 1}), ({"max_steps": 6}, {"max_steps": 9})],
+    ids=["epochs", "steps"],
+)
+def test_run_is_incomplete_until_each_partition_has_had_a_reader(run, length, extended):
+    first, status = train_partition(run, 0, **length)
+    assert (len(first), unread_partitions(status), is_incomplete(status)) == (12, [1], True)
+    second, status = train_partition(run, 1, **extended)
+    assert (len(first + second), is_incomplete(status)) == (24, False)
+
+
+def test_run_by_steps_that_repeats_no_example_needs_no_further_partition(run):
+    seen, status = train_partition(run, 0, max_steps=3)
+    assert (len(seen), seen.total(), is_incomplete(status)) == (12, 12, False)
 
 
 @pytest.mark.parametrize("length", [{"num_train_epochs": 1}, {"max_steps": 10}], ids=["epochs", "steps"])

@@ -80,6 +80,23 @@ def test_syncer_fails_if_the_model_is_incomplete(tmp_path, monkeypatch, num_trai
     assert replace(FINISHED, is_incomplete=is_incomplete(status)).ok == (code == 0)
 
 
+@pytest.mark.parametrize(
+    ("changes", "ids"),
+    [
+        ({"num_partitions": 2}, ""),
+        ({"num_partitions": 4}, "2, 3"),
+        ({"num_partitions": 2, "merged": (1000, 0)}, "1"),
+        ({"num_partitions": 2, "merged": (1000, 0, 0, 1000)}, ""),
+        ({"num_partitions": 4, "departed_tokens_merged": 8}, ""),
+        ({"num_partitions": 4, "state": "stopped"}, ""),
+    ],
+)
+def test_undistributed_partition_without_merged_work_is_left_out(changes, ids):
+    status = status_of(**changes)
+    assert is_incomplete(status) == bool(ids)
+    assert (f"with its number as the id: {ids}." in " ".join(caveats(FINISHED, status, []))) == bool(ids)
+
+
 def test_payoff_of_one_learner_of_many_and_of_an_earlier_release():
     assert payoff_lines(status_of([1000])) == []
     assert payoff_lines(status_of([1000] * 100))[0].endswith("6, 7: 1%, 1%, 1%, 1%, 1%, 1%, 1%, 1%; of 92 more: 92%")

@@ -43,9 +43,10 @@ def train_some(
     ends: str = "leaves",
     steps: int = 10_000,
     model: nn.Module | None = None,
+    num_shards: int = 4,
 ) -> None:
     model = Counting() if model is None else model
-    learner = world.learner(learner_id, model=model, steps=steps)
+    learner = world.learner(learner_id, model=model, steps=steps, num_shards=num_shards)
     learner.join()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     for _ in range(num_steps):
@@ -133,7 +134,7 @@ def test_resized_buffer_makes_the_run_incomplete_unless_it_is_a_cache(tmp_path: 
     model.register_buffer("history", torch.ones(1), persistent=is_persistent)
     model.register_forward_hook(grow)
     world = World(tmp_path, num_fragments=2, sync_every=4)
-    world.start(train_some, world, 0, 8, steps=8, ends="finishes", model=model)
+    world.start(train_some, world, 0, 8, steps=8, ends="finishes", model=model, num_shards=1)
     world.join()
     status = world.directory.load_status()
     assert status.state == "finished"

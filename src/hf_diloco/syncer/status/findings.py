@@ -3,16 +3,42 @@
 from __future__ import annotations
 
 from hf_diloco.core.quality_warnings import few_merges_warning, large_batch_warning, outdated_tensors_warning
+from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.storage.status_file import Status
 
 _MAX_LEARNERS = 8
 
 
+def unread_partitions(status: Status) -> list[int]:
+    """Return the partitions that a run needed, but that had no reader. The syncer has never seen their data."""
+    if not status.num_partitions or not status.merges:
+        return []
+    if status.coverage and not status.total_epochs and not any(map(_was_repeated, status.coverage)):
+        return []  # The steps did not need more examples, so one machine would have read only a part too.
+    if not status.coverage and status.departed_tokens_merged:
+        return []  # The ids of learners that left long ago are unknown.
+    readers = {row.learner_id for row in status.learners if row.tokens_merged}
+    readers.update(learner_id for dataset in status.coverage for learner_id in dataset.learner_ids)
+    covered = {learner_id % status.num_partitions for learner_id in readers}
+    return [partition for partition in range(status.num_partitions) if partition not in covered]
+
+
+def _was_repeated(dataset: Coverage) -> bool:
+    return dataset.num_examples is not None and dataset.num_trained > dataset.num_examples
+
+
 def left_out_lines(status: Status) -> list[str]:
     """Name the datasets that a finished run of several has not trained on, or not for the epochs that it was given."""
-    if status.state != "finished" or len(status.coverage) < 2:
+    if status.state != "finished":
         return []
     lines = []
+    if unread := unread_partitions(status):
+        lines.append(
+            f"The run left out {len(unread):,} of {status.num_partitions:,} partitions of shard_dataset, because no "
+            "learner trained on them."
+        )
+    if len(status.coverage) < 2:
+        return lines
     for dataset in sorted(status.coverage, key=lambda one: one.learner_ids):
         readers = f"learner{'s' * (len(dataset.learner_ids) > 1)} {', '.join(map(str, dataset.learner_ids))}"
         if not dataset.num_trained:

@@ -10,11 +10,12 @@ from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.storage.resume_command import RunCommands
 from hf_diloco.storage.status_file import Status
-from hf_diloco.syncer.status.findings import left_out_lines
+from hf_diloco.syncer.status.findings import left_out_lines, unread_partitions
 from hf_diloco.syncer.status.scores import has_stopped_improving
 
 # Losses below this share of the planned tokens do not explain a shortfall.
 _TOLERATED_LOSS = 0.01
+_MAX_LISTED_IDS = 16
 
 
 class Shortfall(NamedTuple):
@@ -137,6 +138,9 @@ def left_out_remedy(status: Status, commands: RunCommands) -> str:
     preparation = "" if status.total_epochs else "give the run a greater length, "
     instruction = commands.instruction(commands.extend())
     remedy = f"The model lacks the data that was left out. To train on it, {preparation}{instruction}."
+    if unread := unread_partitions(status):
+        ids = ", ".join(map(str, unread[:_MAX_LISTED_IDS])) + (" and so on" if len(unread) > _MAX_LISTED_IDS else "")
+        remedy += f" Each missing partition needs a learner with its number as the id: {ids}."
     incomplete = [dataset for dataset in status.coverage if dataset.num_unread or not dataset.num_trained]
     readers = {learner_id for dataset in incomplete for learner_id in dataset.learner_ids}
     evicted = [row.learner_id for row in status.learners if row.evicted and row.learner_id in readers]
