@@ -135,6 +135,29 @@ def test_run_is_incomplete_until_each_partition_has_had_a_reader(run, length, ex
     assert (len(first + second), is_incomplete(status)) == (24, False)
 
 
+def test_undistributed_epochs_are_incomplete_until_a_lost_reader_returns(run):
+    class Crashes(TrainerCallback):
+        def on_step_end(self, args, state, control, **kwargs):
+            if state.global_step == 5:
+                raise OSError("the site is lost")
+
+    first = run(expected_learners=2, start_timeout_seconds=0.01, finish_wait_seconds=0, link_timeout_seconds=0.1)
+    first.thread.start()
+    site = first.counting_trainer(1, Crashes(), num_steps=20)
+    with pytest.raises(OSError, match="the site is lost"):
+        site.train()
+    adapter(site).close()
+    first.counting_trainer(0, num_steps=20).train()
+    first.thread.join(DEADLINE_SECONDS)
+    status = first.directory.load_status()
+    assert (unread_partitions(status), is_incomplete(status)) == ([1], True)
+
+    second = run(may_extend=True, expected_learners=2, min_quorum=2)
+    second.train(*(second.counting_trainer(who, num_steps=40) for who in range(2)))
+    status = second.directory.load_status()
+    assert (status.state, is_incomplete(status)) == ("finished", False)
+
+
 def test_run_by_steps_that_repeats_no_example_needs_no_further_partition(run):
     seen, status = train_partition(run, 0, max_steps=3)
     assert (len(seen), seen.total(), is_incomplete(status)) == (12, 12, False)

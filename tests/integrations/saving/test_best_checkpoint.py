@@ -14,10 +14,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from support.children import DEADLINE_SECONDS, wait_until
-from trainers import adapter, make_data, make_trainer
+from trainers import adapter, make_data, make_trainer, plugin
 from transformers import EarlyStoppingCallback, TrainerCallback
 from typer.testing import CliRunner
 
+from hf_diloco import shard_dataset
 from hf_diloco.cli.app import make_app
 from hf_diloco.integrations.trainer.saving.best_checkpoint import BestCheckpoint
 from hf_diloco.integrations.trainer.stage import EvaluationStage
@@ -48,6 +49,12 @@ def selecting(run, accuracies, *callbacks, learner_id=0, **arguments):
     """Return a Trainer whose evaluations have the given accuracies, and then 0.1."""
     trainer, values = run.trainer(learner_id, *callbacks, **{**SELECTS, **arguments}), iter(accuracies)
     trainer.compute_metrics = lambda _: {"accuracy": next(values, 0.1)}
+    return trainer
+
+
+def as_only_reader(trainer):
+    """Make the data of learner 0 the run's only partition, so that the summary misses no other."""
+    trainer.train_dataset = shard_dataset(trainer.train_dataset, num_shards=1, plugin=plugin(0))
     return trainer
 
 
@@ -280,11 +287,11 @@ def test_summary_leads_to_the_best_model_after_early_stopping(run, loads_best):
 def test_time_limit_after_a_worse_evaluation_is_extended_with_the_same_best_model(run):
     first = run()
     trainer = selecting(first, [0.9], AtStep(4, lambda: setattr(trainer.control, "should_training_stop", True)))
-    first.train(trainer)
+    first.train(as_only_reader(trainer))
     assert "--extend" in summary(first)
     second = run(may_extend=True)
     extension = selecting(second, [0.6])
-    second.train(extension)
+    second.train(as_only_reader(extension))
     assert "--extend" not in summary(second)
     assert [one.value for one in best_of(second)] == [0.9]
     assert_equal(extension.model.state_dict(), dict(trainer.model.state_dict()))

@@ -89,12 +89,23 @@ def test_syncer_fails_if_the_model_is_incomplete(tmp_path, monkeypatch, num_trai
         ({"num_partitions": 2, "merged": (1000, 0, 0, 1000)}, ""),
         ({"num_partitions": 4, "departed_tokens_merged": 8}, ""),
         ({"num_partitions": 4, "state": "stopped"}, ""),
+        ({"num_partitions": 4, "stopped_early": True}, ""),
     ],
 )
 def test_undistributed_partition_without_merged_work_is_left_out(changes, ids):
     status = status_of(**changes)
     assert is_incomplete(status) == bool(ids)
-    assert (f"with its number as the id: {ids}." in " ".join(caveats(FINISHED, status, []))) == bool(ids)
+    assert (f"with these ids: {ids}." in " ".join(caveats(FINISHED, status, []))) == bool(ids)
+
+
+@pytest.mark.parametrize(
+    ("step", "changes", "expected"),
+    [(50, {}, True), (99, {}, False), (50, {"recipe_steps": 100}, False), (50, {"total_tokens": 4000}, False)],
+)
+def test_lost_reader_leaves_out_data_only_if_it_had_epochs_left(step, changes, expected):
+    status = status_of(num_partitions=2, outer_step=100, **changes)
+    status.learners[1].state, status.learners[1].global_step = "absent", step
+    assert is_incomplete(status) == expected
 
 
 def test_payoff_of_one_learner_of_many_and_of_an_earlier_release():

@@ -4,23 +4,31 @@ from __future__ import annotations
 
 from hf_diloco.core.quality_warnings import few_merges_warning, large_batch_warning, outdated_tensors_warning
 from hf_diloco.data.leases.coverage import Coverage
-from hf_diloco.storage.status_file import Status
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
+from hf_diloco.storage.status_file import LearnerStatus, Status
 
 _MAX_LEARNERS = 8
 
 
 def unread_partitions(status: Status) -> list[int]:
-    """Return the partitions that a run needed, but that had no reader. The syncer has never seen their data."""
-    if not status.num_partitions or not status.merges:
+    """Return the partitions that a run needed, but that had no reader or lost it. No coverage shows these."""
+    if not status.num_partitions or not status.merges or status.stopped_early:
         return []
     if status.coverage and not status.total_epochs and not any(map(_was_repeated, status.coverage)):
         return []  # The steps did not need more examples, so one machine would have read only a part too.
     if not status.coverage and status.departed_tokens_merged:
         return []  # The ids of learners that left long ago are unknown.
-    readers = {row.learner_id for row in status.learners if row.tokens_merged}
+    readers = {row.learner_id for row in status.learners if row.tokens_merged and not _was_lost(row, status)}
     readers.update(learner_id for dataset in status.coverage for learner_id in dataset.learner_ids)
     covered = {learner_id % status.num_partitions for learner_id in readers}
     return [partition for partition in range(status.num_partitions) if partition not in covered]
+
+
+def _was_lost(row: LearnerStatus, status: Status) -> bool:
+    """Return whether a learner that counted the epochs of its own data failed before their end, and did not return."""
+    counts_own_epochs = not (status.coverage or status.recipe_steps or status.total_tokens)
+    has_failed = row.evicted or (row.state == "absent" and not row.finished)
+    return counts_own_epochs and has_failed and (row.global_step or 0) < (1 - LENGTH_TOLERANCE) * status.outer_step
 
 
 def _was_repeated(dataset: Coverage) -> bool:
@@ -34,8 +42,8 @@ def left_out_lines(status: Status) -> list[str]:
     lines = []
     if unread := unread_partitions(status):
         lines.append(
-            f"The run left out {len(unread):,} of {status.num_partitions:,} partitions of shard_dataset, because no "
-            "learner trained on them."
+            f"The run left out data in {len(unread):,} of {status.num_partitions:,} partitions of shard_dataset, "
+            "for lack of a learner."
         )
     if len(status.coverage) < 2:
         return lines

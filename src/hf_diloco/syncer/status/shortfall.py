@@ -140,9 +140,11 @@ def left_out_remedy(status: Status, commands: RunCommands) -> str:
     remedy = f"The model lacks the data that was left out. To train on it, {preparation}{instruction}."
     if unread := unread_partitions(status):
         ids = ", ".join(map(str, unread[:_MAX_LISTED_IDS])) + (" and so on" if len(unread) > _MAX_LISTED_IDS else "")
-        remedy += f" Each missing partition needs a learner with its number as the id: {ids}."
+        remedy += f" Start a learner for every partition, including those with these ids: {ids}."
     incomplete = [dataset for dataset in status.coverage if dataset.num_unread or not dataset.num_trained]
     readers = {learner_id for dataset in incomplete for learner_id in dataset.learner_ids}
+    if status.num_partitions:
+        readers.update(row.learner_id for row in status.learners if row.learner_id % status.num_partitions in unread)
     evicted = [row.learner_id for row in status.learners if row.evicted and row.learner_id in readers]
     if evicted:
         readmissions = ", ".join(f"`{commands.readmit(learner_id)}`" for learner_id in evicted)
