@@ -25,8 +25,9 @@ def test_guide_shows_the_stored_results(load):
 
 
 def row_of_plan(job, outcome):
-    # Machines beyond the accumulation enlarge the batch, which leaves fewer steps.
-    num_steps = job.recipe.num_steps * min(job.accumulation / job.num_machines, 1)
+    # Machines beyond the parts of a step enlarge the batch, which leaves fewer steps.
+    num_parts = job.accumulation * job.step_spec.num_slices
+    num_steps = job.recipe.num_steps * min(num_parts / job.num_machines, 1)
     return efficiency_range(job.num_machines, num_steps / outcome.mean_interval)
 
 

@@ -37,8 +37,8 @@ class Efficiencies(NamedTuple):
 # benchmarks/quality, with which tests/benchmarking/test_speedup_benchmark.py compares this table.
 MEASURED_EFFICIENCIES = (
     Efficiencies(max_learners=4, min_merges=45, lowest=0.62, highest=0.94),
-    Efficiencies(max_learners=4, min_merges=15, lowest=0.73, highest=0.84),
-    Efficiencies(max_learners=16, min_merges=45, lowest=0.46, highest=0.79),
+    Efficiencies(max_learners=4, min_merges=15, lowest=0.71, highest=0.84),
+    Efficiencies(max_learners=16, min_merges=45, lowest=0.65, highest=0.79),
 )
 
 
