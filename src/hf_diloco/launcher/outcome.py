@@ -46,8 +46,9 @@ class RunResult:
         model_is_stale: Whether the run is unfinished and `model_dir` still contains the model from an earlier launch.
         resumable: Whether the run is unfinished and has a checkpoint to resume from.
         local_saves: Paths to which the script saved a learner's local parameters instead of the global model.
-        is_incomplete: Whether the run finished without some or all of a site's data, with outdated buffers, or
-            without the files that its scripts wrote on Ray's nodes.
+        is_incomplete: Whether the run finished without some or all of a site's data, with outdated buffers, more
+            than 5 % short of its length after the loss of a learner, or without the files that its scripts
+            wrote on Ray's nodes.
     """
 
     finished: bool

@@ -35,7 +35,7 @@ from hf_diloco.syncer.monitoring.formatting import num_skipped, shorter, start_g
 from hf_diloco.syncer.monitoring.learner_messages import LearnerMessages
 from hf_diloco.syncer.monitoring.notices import Notices
 from hf_diloco.syncer.monitoring.result import selection_lines
-from hf_diloco.syncer.status.findings import is_incomplete
+from hf_diloco.syncer.status.shortfall import is_incomplete
 
 SYNCER_GRACE_SECONDS = 300.0  # without progress, while it writes and uploads a checkpoint and the model
 _REPORT_START_EVERY_SECONDS = 60.0

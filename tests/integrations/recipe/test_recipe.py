@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 import torch
+from support.children import DEADLINE_SECONDS
 from test_attached_loop import Script, accelerator, assert_holds_global, linear  # noqa: F401
 from test_distributed_data import batches, learner, reads, stream, table
 from torch.utils.data import DataLoader
@@ -11,11 +12,13 @@ from trainers import make_trainer, plugin
 from transformers import Trainer, TrainerCallback
 
 from hf_diloco import DiLoCo, DiLoCoCallback, DiLoCoPlugin
+from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.trainer.accumulation import trainer_step
 from hf_diloco.protocol.length import RecipeSteps
 from hf_diloco.protocol.schedule import StepSpec
 from hf_diloco.protocol.syncer.progress.recipe import Recipe
+from hf_diloco.syncer.status.shortfall import is_incomplete
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
 
@@ -253,3 +256,28 @@ def test_loop_that_runs_out_of_steps_says_what_is_missing(run, accelerator):  # 
     script = Script(accelerator(run(recipe_learners=2), length={"total_steps": 4}), constant)
     with pytest.warns(UserWarning, match="ran out of .* at 2 of the recipe's 4 steps.* To train the rest"):
         train_steps(script, 4, 1)
+
+
+def test_run_that_a_lost_learner_cuts_short_is_incomplete_until_extended(run, accelerator, monkeypatch):  # noqa: F811
+    monkeypatch.setattr("hf_diloco.protocol.syncer.waits.RETURN_SECONDS", 0)
+    settings = {"recipe_learners": 2, "link_timeout_seconds": 0.1, "finish_wait_seconds": 0}
+
+    def train_to_the_end(part, script):
+        train_steps(script, 4, 1)
+        script.accelerator.end_training()
+        part.thread.join(DEADLINE_SECONDS)
+        status = part.directory.load_status()
+        return status.state, status.progress, is_incomplete(status)
+
+    first = run(**settings)
+    lost = Script(accelerator(first, learner_id=1, length={"total_steps": 4}), constant)
+    next(iter(lost.loader))
+    attached.loop_of(lost.accelerator).training.member.shutdown.leave("the machine is lost", permanently=False)
+    attached.loop_of(lost.accelerator).detach()
+    script = Script(accelerator(first, length={"total_steps": 4}), constant)
+    with pytest.warns(UserWarning, match="ran out of"):
+        assert train_to_the_end(first, script) == ("finished", pytest.approx(0.5), True)
+
+    second = run(may_extend=True, **settings)
+    script = Script(accelerator(second, length={"total_steps": 4}), constant)
+    assert train_to_the_end(second, script) == ("finished", pytest.approx(1), False)

@@ -22,8 +22,8 @@ from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.damping.damper import Damper
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.syncer.learners.measure import Measure
-from hf_diloco.syncer.status.findings import is_incomplete, unread_partitions
-from hf_diloco.syncer.status.shortfall import find_shortfall, num_make_up_steps
+from hf_diloco.syncer.status.findings import unread_partitions
+from hf_diloco.syncer.status.shortfall import find_shortfall, is_incomplete, num_make_up_steps
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
 

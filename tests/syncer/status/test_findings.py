@@ -12,8 +12,9 @@ from hf_diloco.cli.app import make_app
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines
 from hf_diloco.storage.status_file import LearnerStatus, Status, write_status
-from hf_diloco.syncer.status.findings import is_incomplete, left_out_lines, payoff_lines
+from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines
 from hf_diloco.syncer.status.run_clock import RunClock
+from hf_diloco.syncer.status.shortfall import is_incomplete
 from hf_diloco.tools.report.page import page
 from hf_diloco.tools.report.timeline import Timeline
 
@@ -105,6 +106,23 @@ def test_undistributed_partition_without_merged_work_is_left_out(changes, ids):
 def test_lost_reader_leaves_out_data_only_if_it_had_epochs_left(step, changes, expected):
     status = status_of(num_partitions=2, outer_step=100, **changes)
     status.learners[1].state, status.learners[1].global_step = "absent", step
+    assert is_incomplete(status) == expected
+
+
+@pytest.mark.parametrize(
+    ("changes", "state", "expected"),
+    [
+        ({"recipe_steps": 80, "progress": 0.5}, "absent", True),
+        ({"recipe_steps": 80, "progress": 0.5}, "left", False),
+        ({"recipe_steps": 80, "progress": 0.96}, "absent", False),
+        ({"recipe_steps": 80, "progress": 0.5, "stopped_early": True}, "absent", False),
+        ({"outer_step": 40, "total_steps": 80, "total_epochs": 1, "progress": 0.5}, "absent", True),
+        ({"outer_step": 79, "total_steps": 80, "progress": 0.99, "tokens_planned": 8000}, "absent", False),
+    ],
+)
+def test_short_run_is_incomplete_only_if_it_has_lost_a_learner(changes, state, expected):
+    status = status_of(**changes)
+    status.learners[0].state, status.learners[1].state = "left", state
     assert is_incomplete(status) == expected
 
 

@@ -49,7 +49,8 @@ from hf_diloco.syncer.monitoring.formatting import shorter
 from hf_diloco.syncer.monitoring.metrics import serve
 from hf_diloco.syncer.monitoring.result import selection_lines
 from hf_diloco.syncer.monitoring.tracking import Tracking
-from hf_diloco.syncer.status.findings import is_incomplete, left_out_lines
+from hf_diloco.syncer.status.findings import left_out_lines
+from hf_diloco.syncer.status.shortfall import find_shortfall, is_incomplete
 
 if TYPE_CHECKING:
     from hf_diloco.syncer.service import Syncer
@@ -99,7 +100,8 @@ def syncer(
 
     When training ends, the syncer writes the global model to DIR/model and exits. After Ctrl-C or SIGTERM, it saves
     the current model and exits with code 1, and the learners keep training. `hf-diloco stop` stops them too. A run
-    that has finished without a site's data, or with outdated buffers, exits with 78.
+    that has finished without a site's data, with outdated buffers, or more than 5 % short of its length after the
+    loss of a learner, exits with 78.
 
     To resume after a stop or a crash, run the same command again. Running learners reconnect automatically. With
     --mirror, the command also resumes the run on another host.
@@ -192,7 +194,9 @@ def _serve(
         display.message(f"The run in {directory.path} has ended; its global model is in {directory.model}")
         final = directory.load_status()
         outdated = outdated_tensors_warning(final.outdated_tensors)
-        for line in filter(None, [*left_out_lines(final), outdated, *selection_lines(final, directory.model)]):
+        shortfall = find_shortfall(final)
+        problems = [*left_out_lines(final), *(shortfall.causes if shortfall else []), outdated]
+        for line in filter(None, [*problems, *selection_lines(final, directory.model)]):
             display.message(line)
         display.message("To train it further, pass --extend. Unless it ended early, also raise its length.")
         display.message(_NEW_RUN)

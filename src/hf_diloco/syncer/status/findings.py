@@ -57,13 +57,6 @@ def left_out_lines(status: Status) -> list[str]:
     return lines
 
 
-def is_incomplete(status: Status) -> bool:
-    """Return whether the model of a finished run lacks a site's data, or the trained values of some buffers."""
-    # A script that stops early has chosen to leave out the rest of the data.
-    lacks_data = bool(left_out_lines(status)) and not status.stopped_early
-    return lacks_data or (status.state == "finished" and bool(status.outdated_tensors))
-
-
 def payoff_lines(status: Status) -> list[str]:
     """Give each learner's share of the merged work."""
     if len(status.learners) + status.departed_learners < 2 or not status.tokens.merged:

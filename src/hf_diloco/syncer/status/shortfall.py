@@ -72,6 +72,28 @@ def find_shortfall(status: Status, interrupted: Sequence[int] = ()) -> Shortfall
     return Shortfall(max(1 - share, 0.0), causes, has_ended_early) if causes else None
 
 
+def is_incomplete(status: Status) -> bool:
+    """Return whether the model of a finished run lacks a site's data, part of its length, or some trained buffers."""
+    if status.state != "finished":
+        return False
+    # A script that stops early has chosen to leave out the rest.
+    lacks_training = (_was_cut_short(status) or bool(left_out_lines(status))) and not status.stopped_early
+    return lacks_training or bool(status.outdated_tensors)
+
+
+def _was_cut_short(status: Status) -> bool:
+    """Return whether a run has ended clearly before its length, and without a learner that had yet to finish.
+
+    If every script has ended by itself, the run has trained what they asked for, as with a ``break`` in each loop.
+    """
+    shortfall = find_shortfall(status)
+    if shortfall is None or not shortfall.has_ended_early or status.progress is None:
+        return False
+    has_lost_learner = any(row.evicted or (row.state == "absent" and not row.finished) for row in status.learners)
+    # The share of the shortfall would also count the tokens that a slow or small site was never going to train.
+    return has_lost_learner and status.progress < 1 - LENGTH_TOLERANCE
+
+
 def _of_merged_work(status: Status, share: float, counts: str) -> Shortfall | None:
     """Judge a run whose length counts merged work. It may end slightly short, unless a script has cut it off."""
     if share >= (1 if status.stopped_early else 1 - LENGTH_TOLERANCE):
