@@ -206,6 +206,7 @@ class Status(Struct, kw_only=True):
     syncer_disk_busy: Annotated[float | None, _help("Fraction of time that the busiest shard's disk is busy.")] = None
     num_shards: Annotated[int | None, _help("Data shards for shard_dataset.")] = None
     num_partitions: Annotated[int | None, _help("Data shards, if the script calls shard_dataset.")] = None
+    num_missing_sites: int = 0  # expected learners that have never joined, if each of the others has its own data
     num_fragments: Annotated[int | None, _help("Fragments that the model is split into.")] = None
     syncer_shards: Annotated[int, _help("Processes that the syncer is split into.")] = 1
     wire_format: str | None = None

@@ -17,6 +17,7 @@ from hf_diloco import DiLoCoCallback, shard_dataset
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.saving.results import RECORD
 from hf_diloco.integrations.trainer.stack import trainer_above
+from hf_diloco.launcher.outcome import RunResult, caveats
 from hf_diloco.protocol.length import Tokens
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.damping.damper import Damper
@@ -113,6 +114,26 @@ def test_extension_trains_the_data_of_a_lost_site(run, no_spare_data, monkeypatc
     site.save_model()
     saved = load_file(Path(site.args.output_dir).parent / "model.safetensors")
     torch.testing.assert_close(saved, second.syncer.model()[0], atol=0, rtol=0)
+
+
+@pytest.mark.parametrize("has_own_data", [False, True])
+def test_run_is_incomplete_if_an_expected_site_never_joins(run, monkeypatch, has_own_data):
+    monkeypatch.setenv("HF_DILOCO_OWN_DATA", str(int(has_own_data)))
+    run = run(expected_learners=2, start_timeout_seconds=0.01)
+    run.train(learner(run, 0, table(12), num_train_epochs=1))
+    status = run.directory.load_status()
+    result = RunResult(finished=True, failed_learners={}, model_dir=None, resumable=False)
+    assert is_incomplete(status) == has_own_data
+    assert ("--start-timeout-seconds" in " ".join(caveats(result, status, []))) == has_own_data
+
+
+def test_run_that_waits_for_all_sites_trains_their_data(run, monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_OWN_DATA", "1")
+    run = run(expected_learners=2, start_timeout_seconds=DEADLINE_SECONDS)
+    sites = [learner(run, who, table(size), num_train_epochs=1) for who, size in enumerate((12, 20))]
+    run.train(*sites)
+    assert [len(reads(site)) for site in sites] == [12, 20]
+    assert not is_incomplete(run.directory.load_status())
 
 
 def train_partition(run, learner_id, **length):

@@ -14,12 +14,14 @@ import msgspec
 import hf_diloco
 from hf_diloco.algorithm import kernels
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.data.leases.state import DataState
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.syncer.ending.stages import RunPhase
 from hf_diloco.protocol.syncer.membership.member_states import LINKED
 from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.mirror.background import Mirror
+from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import History, SavedRun
 from hf_diloco.storage.status_file import OVER, Status
 from hf_diloco.syncer.history.recipe_position import stored_recipe_position
@@ -130,6 +132,7 @@ def stored_status(saved: SavedRun, history: History, catalog: Catalog, now: floa
     if history.final:
         step = max(step, saved.facts.global_step)
         status.coverage = saved.facts.coverage
+        status.num_missing_sites = _num_missing_sites(status, saved.run_spec, saved.facts.data)
         status.stopped_early = saved.facts.has_stopped_early
     status.outer_step = min(step, status.total_steps or step)
     if saved.run_spec.length.unit is Unit.RECIPE_STEPS:
@@ -164,6 +167,7 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
         bytes_left = run.view.bytes_until(run.run_spec.last_step)
         status.projected_bytes = status.bytes_received + status.bytes_sent + round(bytes_left)
     status.coverage = run.data.coverage()
+    status.num_missing_sites = _num_missing_sites(status, run.run_spec, run.data.state)
     status.overlap = run.overlap.latest
     status.saved_model_loss = run.catalog.scores.loss_of(run.state.digests)
     status.setting_warnings = list(run.shared_progress.setting_warnings)
@@ -192,6 +196,16 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
             learner.upload_bytes_per_second = _rate(member.upload_meter.seconds_per_byte)
             learner.download_bytes_per_second = _rate(member.download_seconds_per_byte)
     return msgspec.structs.replace(status, **run.view.waits_for(now))
+
+
+def _num_missing_sites(status: Status, run_spec: RunSpec, data: DataState) -> int:
+    """Count the expected learners that have never joined, if each of the others has declared its data as its own."""
+    datasets = data.datasets.values()
+    are_separate = all(dataset.spec.is_own and len(dataset.learner_ids) == 1 for dataset in datasets)
+    if not (datasets and are_separate) or status.num_partitions:  # The number of partitions is known.
+        return 0
+    num_joined = len(status.learners) + status.departed_learners
+    return max(run_spec.config.expected_learners - num_joined, 0)
 
 
 def _describe_incidents(status: Status, run: RunCoordinator) -> None:

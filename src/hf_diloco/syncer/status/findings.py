@@ -45,6 +45,11 @@ def left_out_lines(status: Status) -> list[str]:
             f"The run left out data in {len(unread):,} of {status.num_partitions:,} partitions of shard_dataset, "
             "for lack of a learner."
         )
+    if status.num_missing_sites:
+        lines.append(
+            f"The run left out {status.num_missing_sites:,} of its expected learners, which never joined. Each of the "
+            "others has declared its data as its own."
+        )
     if len(status.coverage) < 2:
         return lines
     for dataset in sorted(status.coverage, key=lambda one: one.learner_ids):

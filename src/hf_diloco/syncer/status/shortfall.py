@@ -157,6 +157,11 @@ def shortfall_lines(status: Status, commands: RunCommands, interrupted: Sequence
 
 def left_out_remedy(status: Status, commands: RunCommands) -> str:
     """Give the commands that train the datasets which a finished run has left out."""
+    if status.num_missing_sites:  # The others could connect first again, so an extension might miss them too.
+        return (
+            "The model lacks any data that only those learners have. To train on it, start a new run with a "
+            "--start-timeout-seconds in which all learners can connect."
+        )
     preparation = "" if status.total_epochs else "give the run a greater length, "
     instruction = commands.instruction(commands.extend())
     remedy = f"The model lacks the data that was left out. To train on it, {preparation}{instruction}."
