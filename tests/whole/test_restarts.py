@@ -260,32 +260,32 @@ def test_syncer_without_checkpoints_rejects_running_learners(tmp_path: Path) -> 
     world.join()
 
 
-@pytest.mark.parametrize("what", ["tape.jsonl", "checkpoints"])
-def test_deleted_run_files_are_detected(tmp_path: Path, what: str) -> None:
+def test_deleted_tape_is_detected(tmp_path: Path) -> None:
     world = RestartWorld(tmp_path, num_fragments=2, sync_every=4, rollback_window_seconds=0)
     world.start(train, world, 0, steps=10_000)
     wait_for_merges(world, 3)
     world.kill_syncer()
-    missing = world.directory.path / what
-    missing.unlink() if missing.is_file() else shutil.rmtree(missing)
+    world.directory.tape.unlink()
     assert world.directory.has_run
     world.restart_syncer()
     warning = wait_until(lambda: world.tape("warning"), "a warning")[0]["text"]
-    assert ("The merges after the checkpoint of step 0 are lost" if missing == world.directory.tape else
-            "the run restarts from scratch") in warning  # fmt: skip
+    assert "The merges after the checkpoint of step 0 are lost" in warning
     (refused,) = wait_until(lambda: world.failures, "the learner, which holds newer values, to be refused")
     assert isinstance(refused, LearnerRefusedError)
     world.syncer.stop()
     world.syncer_thread.join(DEADLINE_SECONDS)
 
 
-def test_run_without_checkpoints_keeps_its_model_and_resumes_from_a_backup(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_model", [False, True])
+def test_run_without_checkpoints_is_refused_and_resumes_from_a_backup(tmp_path: Path, has_model: bool) -> None:
     world = RestartWorld(tmp_path, num_fragments=2, sync_every=4, rollback_window_seconds=0)
     train(world, 0, steps=8)
     world.join()
     world.directory.checkpoints.rename(tmp_path / "backup")
+    if not has_model:
+        shutil.rmtree(world.directory.model)
     tape, num_merges = world.directory.tape.read_bytes(), len(world.tape("round"))
-    with pytest.raises(ConfigError, match="would replace its trained model"):
+    with pytest.raises(ConfigError, match=r"cannot resume.*Restore a checkpoint from a backup"):
         world.restart_syncer()
     assert world.directory.tape.read_bytes() == tape
 

@@ -116,25 +116,17 @@ class Resumption:
 
     def _read_tape_alone(self) -> History:
         history = History(set(), set(), incarnation=0)
-        num_merges = 0
         for event in read_events(self._directory.tape) if self._directory.has_tape else ():
-            num_merges += isinstance(event, events.Round)
-            history.incarnation = event.incarnation if isinstance(event, events.Start) else history.incarnation
-        if num_merges and self._directory.model.is_dir():
-            raise ConfigError(
-                f"The run cannot resume, because {self._directory.checkpoints} is empty. Starting it again would "
-                f"replace its trained model in {self._directory.model}. Restore a checkpoint from a backup, or start "
-                "a new run from that model, with another --run-dir."
-            )
+            if isinstance(event, events.Round):
+                raise ConfigError(
+                    f"The run has trained, but cannot resume, because {self._directory.checkpoints} is empty. Restore "
+                    "a checkpoint from a backup, or start a new run with another --run-dir. That run can begin from "
+                    f"a learner's checkpoint, or from any model in {self._directory.model}."
+                )
+            if isinstance(event, events.Start):
+                history.incarnation = event.incarnation
         with contextlib.suppress(OSError):  # the first checkpoint reports a full disk
-            run_id = self._directory.read_or_make_run_id()
-            # The checkpoints that learners have saved so far belong to the run that was lost.
-            history.ancestry = Ancestry(f"{run_id}-{history.next_incarnation}" if num_merges else run_id)
-        if num_merges:
-            self.warnings.append(
-                f"{self._directory.checkpoints} is empty, but the event tape has {num_merges:,} merges, so the run "
-                "restarts from scratch. To resume it instead, restore a checkpoint from a backup."
-            )
+            history.ancestry = Ancestry(self._directory.read_or_make_run_id())
         return history
 
     def _read_history(self, saved: SavedRun) -> History:
