@@ -2,6 +2,7 @@
 
 import copy
 import functools
+import itertools
 from dataclasses import replace
 from unittest import mock
 
@@ -20,6 +21,7 @@ from test_attached_loop import (
     epochs,
     linear,
 )
+from torch.utils.data import ConcatDataset, DataLoader
 from transformers import get_scheduler, get_wsd_schedule
 
 from hf_diloco import DiLoCoPlugin
@@ -240,3 +242,46 @@ def test_loop_shows_whether_its_scheduler_counts_batches(run, accelerator, monke
     assert (status["progress"], status["outer_step"]) == (1, status["total_steps"])
     assert status["learners"][0]["finished"]
     assert not run.lines("warning")
+
+
+def two_datasets(accelerator, run, **length):
+    script = Script(accelerator(run, length=length), functools.partial(get_scheduler, "constant"))
+    return script, script.loader, script.eval_loader
+
+
+@pytest.mark.parametrize("num_epochs", [1, NUM_EPOCHS])
+def test_dataloaders_in_turn_are_rejected_in_a_run_by_epochs(run, accelerator, capsys, num_epochs):
+    script, *loaders = two_datasets(accelerator, run(), num_epochs=num_epochs)
+
+    def loop():
+        for batch in itertools.chain(*loaders):
+            script.train_on(batch)
+
+    assert_rejected(capsys, loop, "ConcatDataset")
+    assert len(script.rates) == PER_EPOCH + 1
+
+
+@pytest.mark.parametrize("remedy", ["one dataloader", "steps"])
+def test_remedies_for_dataloaders_in_turn_train_both_datasets(run, accelerator, remedy):
+    length = {"total_steps": NUM_EPOCHS * (PER_EPOCH + 2)} if remedy == "steps" else {"num_epochs": NUM_EPOCHS}
+    script, *loaders = two_datasets(accelerator, run := run(), **length)
+    datasets = [loader.dataset for loader in loaders]
+    if remedy == "one dataloader":
+        loaders = [script.accelerator.prepare(DataLoader(ConcatDataset(datasets), 4))]
+    for batch in itertools.chain(*loaders * NUM_EPOCHS):
+        script.train_on(batch)
+    assert_holds_global(run, script.model)
+    assert sorted(script.seen) == sorted(itertools.chain(*datasets * NUM_EPOCHS))
+    assert run.num_merged_steps() == len(script.rates)
+
+
+@pytest.mark.parametrize("group_size", [1, 4])
+def test_dataloader_beside_the_training_one_is_accepted(run, accelerator, group_size):
+    script, loader, other = two_datasets(accelerator, run := run(), num_epochs=NUM_EPOCHS)
+    extras = itertools.chain.from_iterable(itertools.repeat(other))
+    for _ in range(NUM_EPOCHS):
+        batches = iter(loader)
+        # If the last group is shorter, the pass has ended before the loop trains on it.
+        while group := list(itertools.islice(batches, group_size)):
+            script.train_on(torch.cat([*group, next(extras)]))
+    assert_holds_global(run, script.model)

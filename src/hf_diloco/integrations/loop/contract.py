@@ -9,7 +9,7 @@ scheduler's state itself, if it steps the scheduler after each optimizer step an
 from __future__ import annotations
 
 import math
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from hf_diloco.integrations.loop.length import Length, steps_per_epoch
 from hf_diloco.integrations.loop.schedule import LoopSchedule
@@ -64,14 +64,13 @@ class Contract:
         sets_position = is_first and (loaded is None or (member.position.is_by_epochs and "seed" not in loaded))
         self._restored_step = schedule.restored_step if sets_position else 0
         self._first_step = member.position.schedule_step
-        self._num_loaders = len(setup.accelerator._dataloaders)
         self._num_groups = len(setup.optimizer.param_groups)
         self._num_passes = 0  # that trained
         self._last_pass = 0
         self.has_loaded = self.is_broken = False
 
-    def check_step(self, pass_number: int, reading: list[Any]) -> None:
-        """Check an optimizer step before it is taken. ``reading`` holds the dataloaders that are being read."""
+    def check_step(self, pass_number: int, *, has_switched_loaders: bool) -> None:
+        """Check an optimizer step before it is taken."""
         self._num_passes += pass_number != self._last_pass
         self._last_pass = pass_number
         if self.has_loaded:
@@ -80,8 +79,12 @@ class Contract:
                 "before the first loop over the training dataloader or after the last. To go back in a run, resume it "
                 "from an earlier step."
             )
-        if self._session.is_open or self.is_inferred:  # else the user has chosen to end the run here
-            self._check_loaders(reading)
+        if has_switched_loaders and self._session.member.position.is_by_epochs:
+            self._reject(
+                "the loop trains on a second dataloader after the first, so its epochs cannot be divided among the "
+                "learners. Prepare one dataloader before the loop, for example of a ConcatDataset, or start a new run "
+                "with --total-steps, in which each learner reads the other dataloaders in full."
+            )
         if self._session.is_open:
             self._check_parameters()
 
@@ -153,15 +156,6 @@ class Contract:
         """Convert scheduler steps to the steps of the run, in which each batch accumulated by hand counts."""
         session = self._session
         return scheduler_steps * (session.observed.num_by_hand if session.member.position.is_by_epochs else 1)
-
-    def _check_loaders(self, reading: list[Any]) -> None:
-        later = self._session.setup.accelerator._dataloaders[self._num_loaders :]
-        if self._session.member.position.is_by_epochs and reading and all(loader in later for loader in reading):
-            self._reject(
-                "the loop trains on a dataloader that it prepared after joining the run, so its epochs cannot be "
-                "divided among the learners. Prepare one dataloader before the loop, or start a new run with "
-                "--total-steps, in which each learner reads later dataloaders in full."
-            )
 
     def _check_parameters(self) -> None:
         setup = self._session.setup

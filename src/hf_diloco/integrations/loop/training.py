@@ -128,6 +128,7 @@ class AttachedTraining:
         self.outputs = LoopOutputs(accelerator, plugin.learner_id, self._result, self._missed_training, self._hooks)
         self._accelerator = accelerator
         self._reading = reading
+        self._companions: list[Any] = []  # the dataloaders that were being read at the latest training batch
         self._schedule = LoopSchedule(schedulers, member, accelerator)
         self.contract = Contract(session, self._schedule, scheduled, loaded)
         self._after_run: AfterRun | None = None
@@ -198,6 +199,11 @@ class AttachedTraining:
         return self._after_run is not None and self._finished_at < self.num_updates < self.contract.planned_updates
 
     @property
+    def _has_switched_loaders(self) -> bool:
+        """Whether the loop reads another dataloader instead of the training dataloader, rather than beside it."""
+        return self.is_between_passes and any(loader not in self._companions for loader in self._reading)
+
+    @property
     def _is_past_plan(self) -> bool:
         return self.num_updates >= self.contract.planned_updates
 
@@ -230,6 +236,7 @@ class AttachedTraining:
             for batch in data.batches(num_skipped + number) if data else islice(own_batches(), number, None):
                 number += 1
                 self._batch = batch
+                self._companions = list(self._reading)
                 yield batch
                 if not self.is_open:
                     break
@@ -241,6 +248,7 @@ class AttachedTraining:
             self.session.exit_if_preempted()
         for batch in self._batches_after_run(own_batches, is_new_pass=not number):
             self._schedule.follow()  # a finite scheduler raises if it is stepped past its end
+            self._companions = list(self._reading)
             yield batch
 
     def _batches_after_run(self, own_batches: OwnBatches, *, is_new_pass: bool) -> Iterator[Any]:
@@ -432,7 +440,7 @@ class AttachedTraining:
 
     @uncompiled
     def _before_optimizer_step(self) -> None:
-        self.contract.check_step(self._num_passes, self._reading)
+        self.contract.check_step(self._num_passes, has_switched_loaders=self._has_switched_loaders)
 
     @uncompiled
     def _after_optimizer_step(self) -> None:
