@@ -11,6 +11,9 @@ steps would erase a moving average of the weights, so they end as soon as the sc
 
 A slow or restarted learner may have most of those steps left. If the learners of `hf-diloco launch` share their
 directories, such a learner exits as soon as another one has saved the result and completed the script.
+
+All of this concerns the run's optimizer. A pass in which it takes no step is complete, and so is a later stage that
+trains with another optimizer.
 """
 
 from __future__ import annotations
@@ -21,12 +24,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from accelerate.utils import DistributedType, broadcast_object_list, gather_object
 
+from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.loop.loaders import OwnBatches, set_pass_length
 from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
 from hf_diloco.integrations.loop.weight_copies import WeightCopies
@@ -50,6 +53,7 @@ class AfterRun:
     def __init__(self, setup: LoopSetup, hooks: Hooks, run_key: str = "") -> None:
         self.has_saved = False  # the final global model
         self.keeps_average = False
+        self.has_later_stage = False
         self._copies: WeightCopies | None = None
         self.inner = inner_optimizer(setup.optimizer)
         self._setup = setup
@@ -65,13 +69,20 @@ class AfterRun:
             if hasattr(member, "register_step_pre_hook") and not self._is_deepspeed:
                 hooks.callback(around_steps(member, before=self._drop_gradients))
 
-    def batches(self, own_batches: OwnBatches, num_extra_passes: int) -> Iterator[Any]:
+    def batches(self, own_batches: OwnBatches, budget: StepBudget, num_extra_passes: int) -> Iterator[Any]:
         """Yield the batches for one optimizer step, or exponentially more if the script keeps starting new epochs."""
         num_batches = int(self._setup.accelerator.gradient_accumulation_steps) << min(max(num_extra_passes - 2, 0), 30)
         with suppress(TypeError):  # a stream has no length
             set_pass_length(self._setup.dataloader, min(num_batches, len(self._setup.dataloader)))
-        yield from islice(own_batches(), num_batches)
-        self._setup.dataloader.end()
+        num_taken = budget.num_taken
+        for number, batch in enumerate(own_batches(), 1):
+            yield batch
+            if number < num_batches:
+                continue
+            if budget.num_taken > num_taken and not self.has_later_stage:
+                self._setup.dataloader.end()
+                return
+            set_pass_length(self._setup.dataloader, None)
 
     def batches_until_last_step(self, own_batches: OwnBatches, session: LoopSession) -> Iterator[Any]:
         """Yield batches until the script has counted all its steps or has updated a moving average."""
@@ -97,6 +108,8 @@ class AfterRun:
 
     def backward(self, backward: Callable[[], Any]) -> Any:
         """Run a backward pass, then restore buffers that the forward pass changed, such as BatchNorm statistics."""
+        if self.has_later_stage:
+            return backward()
         say_once("the run has ended, so the remaining steps of this loop do not change the model.")
         result = None if self._is_deepspeed else backward()  # DeepSpeed updates the model in its backward pass
         self._restore_buffers()
@@ -138,6 +151,8 @@ class AfterRun:
             buffer.data.copy_(value)
 
     def _drop_gradients(self) -> None:
+        if self.has_later_stage:
+            return
         self._restore_buffers()
         for group in self.inner.param_groups:
             for parameter in group["params"]:

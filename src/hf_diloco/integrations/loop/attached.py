@@ -274,7 +274,9 @@ class AttachedLoop:
         if threading.get_ident() != self._thread or (training is not None and training.owns_step(optimizer)):
             return
         if training is not None and not training.is_open:
-            return  # the run has ended, and AttachedTraining warns about later training
+            if training.is_after_run and is_training_step(optimizer):
+                training.begin_later_stage()
+            return
         if not is_training_step(optimizer):
             return
         if training is not None:
@@ -292,7 +294,10 @@ class AttachedLoop:
 
     def _prepare(self, prepare: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         check_loop_parallelism()
+        num_optimizers = len(self._accelerator._optimizers)
         prepared = prepare(*args, **kwargs)
+        if self.training is not None and len(self._accelerator._optimizers) > num_optimizers:
+            self.training.begin_later_stage()
         self._note_prepared()
         return prepared
 

@@ -194,9 +194,14 @@ class AttachedTraining:
         return self.dataloader not in self._reading
 
     @property
+    def is_after_run(self) -> bool:
+        """Whether the run has ended, and the script has not begun a later stage."""
+        return self._after_run is not None and not self._after_run.has_later_stage
+
+    @property
     def is_idling(self) -> bool:
         """Whether the loop has taken steps since the run ended, and has not reached its last one."""
-        return self._after_run is not None and self._finished_at < self.num_updates < self.contract.planned_updates
+        return self.is_after_run and self._finished_at < self.num_updates < self.contract.planned_updates
 
     @property
     def _has_switched_loaders(self) -> bool:
@@ -216,6 +221,11 @@ class AttachedTraining:
         """Return whether a step of ``optimizer`` is part of the synchronized training."""
         return self._is_inside or optimizer in members_of(inner_optimizer(self.session.setup.optimizer))
 
+    def begin_later_stage(self) -> None:
+        """Let the script train as it does alone, because it has turned to another optimizer after the run."""
+        if self._after_run is not None:
+            self._after_run.has_later_stage = True
+
     def state_dict(self) -> dict[str, int]:
         """Return the state for a checkpoint, including updates not yet reported to the run."""
         self._before_save()
@@ -230,9 +240,10 @@ class AttachedTraining:
         """Yield the batches of one pass over the training dataloader, skipping the first ``number`` batches."""
         data = self.session.data
         self._num_passes += not number
-        if not self.is_open and self._after_run is None:  # this learner has left the run
+        if not self.is_open and not self.is_after_run:
             yield from islice(own_batches(), number, None)
-        elif self.is_open:
+            return
+        if self.is_open:
             for batch in data.batches(num_skipped + number) if data else islice(own_batches(), number, None):
                 number += 1
                 self._batch = batch
@@ -260,7 +271,7 @@ class AttachedTraining:
             yield from after_run.batches_until_last_step(own_batches, self.session)
         # A learner that received no data in the last epochs must not reread examples that others trained on.
         elif is_new_pass and (num_extra_passes > 0 or not self.contract.starts_with_run):
-            yield from after_run.batches(own_batches, num_extra_passes)
+            yield from after_run.batches(own_batches, self.session.budget, num_extra_passes)
 
     def backward(self, backward: Callable[[], Any], loss: Any) -> Any:
         """Run the script's backward pass and record its loss."""

@@ -1,0 +1,43 @@
+"""Tests for what a script does with its training dataloader after the run has ended."""
+
+import pytest
+import torch
+from test_attached_loop import NUM_EPOCHS, SIZE, Script, accelerator, assert_holds_global, epochs
+
+__all__ = ["accelerator"]
+
+pytestmark = pytest.mark.fast
+
+
+@pytest.mark.parametrize("is_prepared", [True, False])
+def test_later_stage_with_a_new_optimizer_equals_plain_training(run, accelerator, is_prepared):
+    def two_stages(script):
+        epochs(script)
+        optimizer = torch.optim.SGD(script.model.parameters(), lr=0.1)
+        script.optimizer = script.accelerator.prepare(optimizer) if is_prepared else optimizer
+        epochs(script)
+
+    two_stages(plain := Script(accelerator()))
+    two_stages(script := Script(accelerator(run(wire_format="fp32"))))
+    assert script.seen == plain.seen
+    parameters = dict(script.model.named_parameters()), dict(plain.model.named_parameters())
+    torch.testing.assert_close(*parameters, atol=1e-4, rtol=0)
+    # An optimizer that is not prepared shows only at its first step, after that batch's statistics were discarded.
+    assert script.model[1].num_batches_tracked == len(plain.rates) - (not is_prepared)
+
+
+def test_pass_that_does_not_train_reads_all_examples(run, accelerator):
+    epochs(script := Script(accelerator(run())))
+    num_batches = len(script.loader)
+    assert torch.cat(list(script.loader)).tolist() == [*range(SIZE)]
+    assert len(script.loader) == num_batches
+
+
+def test_optimizer_without_gradients_does_not_begin_a_later_stage(run, accelerator):
+    script = Script(accelerator(run := run(), length={"num_epochs": 1}))
+    averager = torch.optim.SGD([torch.zeros(1)])
+    for _ in range(NUM_EPOCHS):
+        for batch in script.loader:
+            script.train_on(batch)
+            averager.step()
+    assert_holds_global(run, script.model)
