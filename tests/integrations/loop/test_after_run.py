@@ -1,8 +1,13 @@
 """Tests for what a script does with its training dataloader after the run has ended."""
 
+import itertools
+
 import pytest
 import torch
-from test_attached_loop import NUM_EPOCHS, SIZE, Script, accelerator, assert_holds_global, epochs
+from safetensors.torch import load_file
+from test_attached_loop import NUM_EPOCHS, PER_EPOCH, SIZE, Script, accelerator, assert_holds_global, epochs
+
+from hf_diloco.integrations.loop import attached
 
 __all__ = ["accelerator"]
 
@@ -41,3 +46,27 @@ def test_optimizer_without_gradients_does_not_begin_a_later_stage(run, accelerat
             script.train_on(batch)
             averager.step()
     assert_holds_global(run, script.model)
+
+
+@pytest.mark.parametrize("interval", [3, None])
+def test_loop_that_saves_within_its_epochs_reaches_its_last_save(run, accelerator, tmp_path, capsys, interval):
+    earlier = Script(accelerator(run := run(outer_lr=0.5)))
+    for batch in itertools.islice(earlier.loader, 2):
+        earlier.train_on(batch)
+    attached.loop_of(earlier.accelerator).leave(permanently=False)
+    attached.loop_of(earlier.accelerator).detach()
+    script = Script(accelerator(run))
+    for _ in range(NUM_EPOCHS):
+        num_before = len(script.rates)
+        for batch in script.loader:
+            script.train_on(batch)
+            if interval and len(script.rates) % interval == 0:
+                script.accelerator.save_model(script.model, tmp_path / "out")
+        assert len(script.loader) == len(script.rates) - num_before
+        if not interval:
+            script.accelerator.save_model(script.model, tmp_path / "out")
+    attached.loop_of(script.accelerator).training.after_script()
+    assert len(script.rates) == NUM_EPOCHS * PER_EPOCH - (0 if interval else 2)
+    assert_holds_global(run, script.model)
+    torch.testing.assert_close(load_file(tmp_path / "out/model.safetensors"), script.model.state_dict(), rtol=0, atol=0)
+    assert "last known save" not in capsys.readouterr().err

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 from accelerate import Accelerator
+from accelerate.utils import gather_object
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_diloco.config import DiLoCoPlugin
@@ -146,6 +147,9 @@ class AttachedTraining:
         self._finished_at = 0  # the script's number of updates when the run ended
         self._num_trained = 0  # updates that this process has contributed to the run
         self._saved_after = 0  # this many of them, if the script's last save was during the run
+        self._has_saved_at_batch = False  # The script has saved its model since it received the latest batch.
+        self._saves_within_passes = False  # It has done so at a batch that was not announced as the last of its pass.
+        self._takes_last_steps = False  # after the run, because the script may save at one of them
         self._is_unscheduled = False  # The schedule has yet to hear of the latest update.
         self._has_trained = self.has_stepped = self._uses_backward = False
         self._hooks.callback(set_pass_length, dataloader, None)
@@ -248,7 +252,10 @@ class AttachedTraining:
                 number += 1
                 self._batch = batch
                 self._companions = list(self._reading)
+                self._has_saved_at_batch = False
                 yield batch
+                if self._has_saved_at_batch and self._position.is_by_epochs:
+                    self._saves_within_passes |= num_skipped + number < len(self.dataloader)
                 if not self.is_open:
                     break
         if self.is_open and self.session.member.has_ended:
@@ -260,14 +267,17 @@ class AttachedTraining:
         for batch in self._batches_after_run(own_batches, is_new_pass=not number):
             self._schedule.follow()  # a finite scheduler raises if it is stepped past its end
             self._companions = list(self._reading)
+            number += 1
             yield batch
+        if self._takes_last_steps and self._position.is_by_epochs:
+            set_pass_length(self.dataloader, number)  # The script may divide its sum of losses by this.
 
     def _batches_after_run(self, own_batches: OwnBatches, *, is_new_pass: bool) -> Iterator[Any]:
         after_run = self._after_run
         if after_run is None:
             return
         num_extra_passes = self._num_passes - self.contract.planned_passes
-        if self._position.counts_recipe_steps and not self._is_past_plan and not after_run.keeps_average:
+        if self._takes_last_steps and not self._is_past_plan and not after_run.keeps_average:
             yield from after_run.batches_until_last_step(own_batches, self.session)
         # A learner that received no data in the last epochs must not reread examples that others trained on.
         elif is_new_pass and (num_extra_passes > 0 or not self.contract.starts_with_run):
@@ -421,6 +431,7 @@ class AttachedTraining:
 
     def _result(self) -> Result:
         self._before_save()
+        self._has_saved_at_batch = True
         return self.member.result()._replace(num_steps=self._num_trained)
 
     def _announce(self, length: Length) -> None:
@@ -526,10 +537,19 @@ class AttachedTraining:
         observed, num_batches = self.session.observed, len(self._losses)
         return sum(self._losses.values()) * max(observed.count_in(num_batches), observed.num_by_hand) / num_batches
 
+    def _may_save_in_reserve(self) -> bool:
+        """Return whether a run by epochs has ended just before a step at which the script may save its model."""
+        # The budget of a loop that accumulates by hand counts batches.
+        is_comparable = self._position.is_by_epochs and self.session.observed.num_by_hand == 1
+        if not (is_comparable and self.session.budget.has_only_reserve_left):
+            return False
+        return any(gather_object([self._saves_within_passes]))  # rank 0 may save alone
+
     def _finish(self) -> None:
         with closing(self.session):
             self.session.finish()
         self._finished_at = self.num_updates
+        self._takes_last_steps = self._position.counts_recipe_steps or self._may_save_in_reserve()
         self._after_run = AfterRun(self.session.setup, self._hooks, self.member.learner.run_key)
         _announce_later_training(self._after_run.inner)
         self._missed_training.record_end(self.member.learner.global_step)
