@@ -11,6 +11,8 @@ from hf_diloco import DiLoCo, DiLoCoPlugin
 from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.integrations.loop import attached
 from hf_diloco.learner.leader import Leader
+from hf_diloco.processes import lifecycle
+from hf_diloco.processes.target import NOT_ATTACHABLE
 
 __all__ = ["accelerator"]
 
@@ -53,6 +55,21 @@ def test_local_result_fails_after_its_steps_are_merged(run, accelerator, peers, 
         script.accelerator.end_training()
     assert_rejected(capsys, lambda: end(script), REMEDY)
     assert run.num_merged_steps() == len(script.rates)
+
+
+@pytest.mark.parametrize("follows_remedy", [False, True])
+def test_local_result_fails_the_guard_of_another_launcher(
+    run, accelerator, peers, tmp_path, monkeypatch, follows_remedy
+):
+    reports = []
+    monkeypatch.setattr(lifecycle, "report", lambda *event: reports.append(event))
+    monkeypatch.delattr("sys.last_value", raising=False)
+    train_epoch(script := Script(accelerator(run())))
+    if follows_remedy:
+        script.accelerator.end_training()
+    save(script, tmp_path / "out")
+    attached.loop_of(script.accelerator)._at_exit()
+    assert ((lifecycle.EventKind.INCOMPLETE, str(NOT_ATTACHABLE)) in reports) != follows_remedy
 
 
 def test_save_after_end_training_holds_the_global_model(run, accelerator, peers, tmp_path):

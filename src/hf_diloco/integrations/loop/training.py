@@ -37,7 +37,8 @@ from hf_diloco.integrations.shared.setup.refusals import is_training_step, rejec
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.optimizer.joint import members_of
 from hf_diloco.learner.uncompiled import uncompiled
-from hf_diloco.processes.target import LOOP_ATTACHED
+from hf_diloco.processes import lifecycle
+from hf_diloco.processes.target import LOOP_ATTACHED, NOT_ATTACHABLE
 from hf_diloco.processes.terminal import show
 
 
@@ -392,6 +393,7 @@ class AttachedTraining:
         self._reports_save = False
         if problem := self._describe_local_result():
             say(problem)
+            lifecycle.report_incomplete(problem, NOT_ATTACHABLE)  # An exit handler cannot change the exit code.
         elif self._has_stopped_early:
             self.outputs.guard.training_stopped()
         elif self._after_run is None:
