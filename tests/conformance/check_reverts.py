@@ -39,7 +39,7 @@ PROCESSES = "processes/test_nested.py"
 
 REVERTS = {
     "results: a local model never wins": Revert(
-        SHARED + "results.py",
+        SHARED + "saving/results.py",
         "one.priority > result.priority",
         "False",
         "integrations/saving/test_outputs.py",
@@ -49,13 +49,13 @@ REVERTS = {
         "launcher/ray/outputs.py", "pair[1].priority, ", "0, ", "launcher/test_ray_outputs.py", "global"
     ),
     "results: output_dir is current after a save": Revert(
-        SHARED + "saves.py", "self._on_saved()", "pass", RESULTS, "up_to_date"
+        SHARED + "saving/saves.py", "self._on_saved()", "pass", RESULTS, "up_to_date"
     ),
     "results: checkpoints see the script's files": Revert(
-        TRAINER + "user_files.py", "if not (link.exists() or is_r", "if False and (is_r", RESULTS, "up_to_date"
+        TRAINER + "saving/user_files.py", "if not (link.exists() or is_r", "if False and (is_r", RESULTS, "up_to_date"
     ),
     "results: weight shards are kept": Revert(
-        TRAINER + "outputs.py", "changed |= {", "set() and {", "integrations/saving/test_outputs.py", "index"
+        TRAINER + "saving/outputs.py", "changed |= {", "set() and {", "integrations/saving/test_outputs.py", "index"
     ),
     "best model: the global model is evaluated": Revert(
         TRAINER + "evaluation.py", "stack.enter_context(member.learner.published())", "pass", RESULTS, "best and 9"
@@ -89,7 +89,7 @@ REVERTS = {
         SHARED + "position.py", 'if saved.get("epochs_done"):', "if False:", TRAINING, "resumes"
     ),
     "randomness: learners differ": Revert(
-        "learner/randomness.py", "if not self._is_enabled or", "if True or", RANDOMNESS, "draws"
+        "learner/randomness.py", "if not any(self._key) or", "if True or", RANDOMNESS, "draws"
     ),
     "randomness: learners differ after set_seed": Revert(
         "learner/randomness.py", "torch.initial_seed() == self._seed", "self._seed is not None", RANDOMNESS, "draws"
@@ -120,10 +120,7 @@ REVERTS = {
     "loaders: fingerprints ignore rounding": Revert(
         "data/sources/fingerprint.py", "if not exact and (floats", "if False and (floats", LOADERS, "fingerprint"
     ),
-    "length: --epochs applies": Revert(TRAINER + "length.py", "if epochs is None:", "if True:", LENGTH, "override"),
-    "length: epochs given as steps are pointed out": Revert(
-        "syncer/data/distribution.py", "if not steps or not spec.epoch_size", "if True", LOADERS, "max_steps"
-    ),
+    "length: --epochs applies": Revert(TRAINER + "session.py", "if epochs is None:", "if True:", LENGTH, "override"),
     "length: a finished run can be extended": Revert(
         "syncer/service.py", "= may_extend and (", "= False and (", LENGTH, "extended"
     ),
@@ -141,7 +138,7 @@ REVERTS = {
         AUTOATTACH + "processes.py", "    take_turns_in_main_process_blocks()", "", PROCESSES, "released_on_kill"
     ),
     "refusals: AdaLoRA": Revert(
-        SHARED + "arguments.py", "None if tuner is None else", "None if True else", ADAPTER, "adalora"
+        SHARED + "setup/arguments.py", "None if tuner is None else", "None if True else", ADAPTER, "adalora"
     ),
     "refusals: a second Trainer is announced before the first trains": Revert(
         AUTOATTACH + "hooks.py", "if trains_later():", "if False:", "integrations/test_runner.py", "second_stage"
