@@ -97,17 +97,14 @@ def test_single_learner_best_model_matches_plain_training(run):
     torch.testing.assert_close(trainer.model.state_dict(), plain.model.state_dict(), atol=1e-5, rtol=0)
 
 
-class MovesWeights(TrainerCallback):
-    """Changes the weights for evaluation, as schedule-free optimizers do."""
-
-    def on_evaluate(self, args, state, control, model=None, **kwargs):
-        with torch.no_grad():
-            model.lm_head.weight.mul_(0.5)
-
-
 def test_updates_after_run_ends_are_reverted_with_warning(run):
+    def move_weights(prediction):
+        trainer.model.lm_head.weight.data.mul_(0.5)
+        return {}
+
     run = run()
-    trainer = run.trainer(0, MovesWeights(), max_steps=4, eval_strategy="steps", eval_steps=4)
+    trainer = run.trainer(0, max_steps=4, eval_strategy="steps", eval_steps=4)
+    trainer.compute_metrics = move_weights
     with pytest.warns(DiLoCoWarning, match=r"^1 tensors .* changed after the run ended .*'lm_head.weight'"):
         run.train(trainer)
     assert holds_the_runs_model(trainer, run)

@@ -1,4 +1,4 @@
-"""Tests that the last ``on_step_end`` sees the final global model, and that the run stores what it writes."""
+"""Tests that the last events of callbacks see the final global model, and that the run stores what they write."""
 
 import pytest
 import torch
@@ -107,6 +107,35 @@ def test_edit_of_trained_weights_is_saved_exactly(run, tmp_path, caplog, add, ha
     export_checkpoint(run_at_step(run.directory, 3), tmp_path / "export")
     for tensors in exported(run), load_file(tmp_path / "export/model.safetensors"):
         torch.testing.assert_close(tensors, dict(trainer.model.state_dict()), rtol=0, atol=0)
+    assert WARNING not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("event", "has_buffer", "num_learners", "length"),
+    [
+        ("on_epoch_end", False, 1, {"num_train_epochs": 2}),
+        ("on_epoch_end", False, 2, {"max_steps": 6}),
+        ("on_epoch_end", True, 2, {"max_steps": 6}),
+        ("on_evaluate", False, 1, {"max_steps": 3, "eval_strategy": "epoch"}),
+        ("on_save", True, 1, {"max_steps": 3, "save_strategy": "epoch"}),
+    ],
+)
+def test_edit_after_the_last_step_is_saved_exactly(run, caplog, event, has_buffer, num_learners, length):
+    def prune_at_the_end(args, state, control, model, **kwargs):
+        if control.should_training_stop:  # The syncer may reject an update that contains an earlier edit.
+            prune(model)
+
+    run = run(expected_learners=num_learners, recipe_learners=1)
+    trainers = [learner(run, learner_id, table(16), **length) for learner_id in range(num_learners)]
+    for trainer in trainers:
+        trainer.model.register_buffer("count", torch.zeros(1), persistent=has_buffer)
+        prunes = TrainerCallback()
+        setattr(prunes, event, prune_at_the_end)
+        trainer.add_callback(prunes)
+    run.train(*trainers)
+    assert not exported(run)["layers.0.weight"][0].any()
+    for trainer in trainers:
+        torch.testing.assert_close(exported(run), dict(trainer.model.state_dict()))
     assert WARNING not in caplog.text
 
 

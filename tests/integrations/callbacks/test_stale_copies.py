@@ -125,6 +125,18 @@ def test_copy_at_the_last_step_is_undone(run, caplog, has_buffer, resumes):
     assert caplog.text.count(WARNING) == 1
 
 
+@pytest.mark.parametrize("has_buffer", [False, True])
+def test_copy_after_the_last_step_is_undone(run, caplog, has_buffer):
+    run, trainer = late_learner(run, has_buffer=has_buffer)
+    swaps = SwapsInInitialWeights(trainer)
+    swaps.on_epoch_end = lambda args, state, control, **kwargs: swaps.swap() if control.should_training_stop else None
+    run.train(trainer)
+    assert swaps.is_swapped
+    for tensors in exported(run), dict(trainer.model.state_dict()):
+        torch.testing.assert_close(tensors, swaps.other, rtol=0, atol=0)
+    assert caplog.text.count(WARNING) == 1
+
+
 def test_protected_rows_at_the_last_step_are_kept(run, caplog):
     run, trainer = late_learner(run)
     name, weight = max(trainer.model.named_parameters(), key=lambda item: item[1].numel())

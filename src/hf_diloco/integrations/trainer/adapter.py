@@ -189,6 +189,7 @@ class TrainerAdapter:
             batches, num_items = session.data.batches(original, num_batches, *args, **kwargs)
         if not batches:  # The run has ended while `Membership.next_batch` waited for data.
             self.trainer.control.should_training_stop = True
+            self._watch_last_events()
         return batches, num_items
 
     def _end_epoch_with_stream(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -229,7 +230,14 @@ class TrainerAdapter:
             session.missed_steps.after_step(state.global_step)
         session.warnings.after_step()
         self._carry_out(control)
+        self._watch_last_events()
         return control
+
+    def _watch_last_events(self) -> None:
+        """Follow what callbacks write into the final model, if it has arrived."""
+        session = self._session
+        if session.last_step.has_later_callbacks and session.last_step.watch():
+            session.stale_copies.before_last_events()
 
     def after_step(self, *, was_skipped: bool) -> None:
         """Exchange pending updates with the syncer, and decide whether this step is the last."""
@@ -282,6 +290,8 @@ class TrainerAdapter:
         while is_due:
             if member.stop_requested and member.has_ended:  # the learner is about to exit
                 self.trainer.control.should_evaluate = False
+            if self.trainer.control.should_evaluate:  # The score must not be taken for that of the unedited model.
+                self._session.last_step.after_callbacks()
             try:
                 self._evaluations.log_save_evaluate(member, call)
             except EvaluationAborted:

@@ -1,4 +1,4 @@
-"""Shows the final global model to the last ``on_step_end`` of the callbacks, and saves what they write into it.
+"""Shows the final global model to the last events of the callbacks, and saves what they write into it.
 
 Their edits reach the syncer as an amendment. See :mod:`hf_diloco.syncer.learners.amendments`.
 """
@@ -10,9 +10,11 @@ from collections.abc import Callable
 
 import torch.distributed as dist
 from torch import Tensor
+from transformers.trainer_callback import CallbackHandler
 
 from hf_diloco.core.packing import is_finite
 from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.trainer.callbacks.missed_steps import is_own_code
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.model.changes import ChangeDetector
 from hf_diloco.learner.model.stored import Stored
@@ -21,59 +23,78 @@ from hf_diloco.processes.target import NOT_ATTACHABLE
 
 logger = logging.getLogger(__name__)
 
+# These can come between the last `on_step_end` and `on_train_end`.
+_LATER_EVENTS = ("on_log", "on_prediction_step", "on_evaluate", "on_save", "on_epoch_end")
+
 
 class LastStep:
     """Finds and uploads the edits of the final model. Use it on all ranks, after joining."""
 
-    def __init__(self, member: Membership) -> None:
+    def __init__(self, handler: CallbackHandler, member: Membership) -> None:
         self._member = member
         self._parameters = member.parameters
         self._link = member.learner.reports if isinstance(member.learner, Leader) else None
         self._shapes = {name: stored.shape for name, stored in member.parameters.run_tensors().items()}
         self._state_changes = ChangeDetector(self._state())
+        self._is_expected = False  # The syncer will wait for an amendment, but the final model has not arrived yet.
         self._is_watching = False
-        self._checksums: dict[str, int] = {}  # of the trained weights, after the last `on_step_end`
+        self._checksums: dict[str, int] = {}  # of the trained weights, after the latest event
         self._unsaved: set[str] = set()
         self._values: dict[str, Tensor] = {}
         self._has_upload_failed = False
         self.awaits_train_end = False  # Trained weights are edited, and that event may still swap them back.
+        methods = [getattr(callback, event, None) for callback in handler.callbacks for event in _LATER_EVENTS]
+        self.has_later_callbacks = any(member.data.gather(any(map(is_own_code, methods))))
+        if self.has_later_callbacks and not member.has_ended:
+            self._expect_amendment()
 
     def finish_first(self, ending: Callable[[], None]) -> None:
         """Call ``ending`` now, unless the model has changing state, whose last values all learners must average."""
         if self._on_any_rank(self._parameters.buffer_names() or self._changed_state()):
             return
+        self._expect_amendment()
+        ending()
+        self.watch()
+
+    def _expect_amendment(self) -> None:
+        self._is_expected = True
         if self._link is not None:
             self._link.expects_amendment = True
-        ending()
-        self._is_watching = self._member.holds_global
-        self._state_changes = ChangeDetector(self._state())
+
+    def watch(self) -> bool:
+        """Begin to look for edits if the final model has arrived, and return whether they are still collected."""
+        if self._is_expected and self._member.holds_global:
+            self._is_expected, self._is_watching = False, True
+            self._state_changes = ChangeDetector(self._state())
+        return self._is_watching
 
     def after_callbacks(self) -> None:
-        """Amend the model, unless trained weights have changed, which may be swapped only for the last evaluation."""
-        if self._is_watching:
-            self._checksums = self._parameters.checksums()
-            edited = self._checksums.items() - self._member.learner.checksums.items()
-            self._unsaved = self._on_any_rank({name for name, _ in edited})
-            if not self._unsaved:
-                self.amend()
-            self._member.has_edited_final_model = bool(self._unsaved or self._values)
+        """Amend the model, unless a later event may edit it, or swap trained weights back after the evaluation."""
+        if not self._is_watching:
+            return
+        edited = self._edited_weights()
+        self._member.has_edited_final_model = bool(edited or self._on_any_rank(self._changed_state()))
+        if not (edited or self.has_later_callbacks):
+            self.amend()
 
     def amend(self) -> None:
         """Read the edits that have lasted, and upload them unless :attr:`awaits_train_end`. Idempotent."""
-        if not self._is_watching:
+        if not self.watch():
             return
         self._is_watching = False
-        member = self._member
-        if self._unsaved and all(member.data.gather(self._parameters.checksums() == self._checksums)):
-            self._global_checksums = member.learner.checksums
-            member.learner.checksums = self._checksums
+        learner = self._member.learner
+        if edited := self._edited_weights():
+            self._global_checksums, learner.checksums = learner.checksums, self._checksums
             self.awaits_train_end = True
-        else:
-            self._unsaved.clear()
-        self._unsaved |= self._on_any_rank(self._changed_state())
+        self._unsaved = edited | self._on_any_rank(self._changed_state())
         self._values = self._parameters.read_whole(self._unsaved)
         if not self.awaits_train_end:
             self._upload()
+
+    def _edited_weights(self) -> set[str]:
+        self._checksums = self._parameters.checksums()
+        edited = self._checksums.items() - self._member.learner.checksums.items()
+        return self._on_any_rank({name for name, _ in edited})
 
     def after_train_end(self) -> None:
         """Upload the edits, without the trained weights if a callback has restored the global ones."""

@@ -57,6 +57,12 @@ class StaleCopies:
             self._has_backup = True
             self._watched_event = event
 
+    def before_last_events(self) -> None:
+        """Back up the final model until :meth:`undo`, unless a backup from before a callback's copy is still held."""
+        if self._joined_at and not self._has_backup:
+            self._backup.take()
+            self._has_backup = True
+
     def after_event(self) -> None:
         """Keep the backup only if a callback has written a copy into the model."""
         event, self._watched_event = self._watched_event, None
