@@ -206,6 +206,16 @@ def test_edit_that_is_not_finite_is_left_out_with_a_warning(run, caplog, failure
     assert not failures
 
 
+def test_edit_that_changes_a_shape_fails_the_learner(run, caplog, failures):
+    run = run()
+    trainer = learner(run, 0, table(16), max_steps=2)
+    at_last_step(trainer, lambda model: setattr(model.layers[2].bias, "data", torch.ones(100)))
+    run.train(trainer)
+    assert exported(run)["layers.2.bias"].shape != trainer.model.layers[2].bias.shape == (100,)
+    assert WARNING in caplog.text
+    assert failures == [78]
+
+
 def test_learner_with_rejected_updates_cannot_replace_trained_weights(run, caplog):
     def spoil(model):
         run.syncer._run.ledger.account(0).num_refused = 1

@@ -41,7 +41,7 @@ class LastStep:
         self._checksums: dict[str, int] = {}  # of the trained weights, after the latest event
         self._unsaved: set[str] = set()
         self._values: dict[str, Tensor] = {}
-        self._has_upload_failed = False
+        self._has_lost_edit = False
         self.awaits_train_end = False  # Trained weights are edited, and that event may still swap them back.
         methods = [getattr(callback, event, None) for callback in handler.callbacks for event in _LATER_EVENTS]
         self.has_later_callbacks = any(member.data.gather(any(map(is_own_code, methods))))
@@ -105,16 +105,16 @@ class LastStep:
 
     def _upload(self) -> None:
         values = {name: one for name, one in self._values.items() if name in self._unsaved}
-        usable = {name: one for name, one in values.items() if one.shape == self._shapes.get(name) and is_finite(one)}
+        finite = {name: one for name, one in values.items() if is_finite(one)}
+        usable = {name: one for name, one in finite.items() if one.shape == self._shapes.get(name)}
         if self._link is not None and self._link.amend(usable, self._member.shutdown.interrupted):
             self._unsaved -= usable.keys()
-        else:
-            self._has_upload_failed = bool(usable)
+        self._has_lost_edit = not self._unsaved.isdisjoint(finite)
         if dist.is_initialized():  # `on_train_end` may destroy the process group.
             self._member.learner.wait_for_leader()
 
     def report_unsaved(self) -> None:
-        """Tell the user about an invalid edit. After a failed upload, the learner also fails when its script ends."""
+        """Tell the user about an unsaved edit. If it was finite, the learner also fails when its script ends."""
         if not self._unsaved or self._link is None:
             return
         problem = (
@@ -122,7 +122,7 @@ class LastStep:
             "is saved, so RUN_DIR/model may lack the change. Use the model that the script saves."
         )
         logger.warning("%s %s", self._member, problem)
-        if self._has_upload_failed:
+        if self._has_lost_edit:
             lifecycle.report_incomplete(problem, NOT_ATTACHABLE)
 
     def _on_any_rank(self, names: set[str]) -> set[str]:
