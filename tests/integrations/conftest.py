@@ -7,6 +7,7 @@ from scripted import ScriptedLearner
 from trainers import Run
 
 from hf_diloco.integrations.shared import membership
+from hf_diloco.processes import lifecycle
 
 
 @pytest.fixture(autouse=True)
@@ -27,6 +28,14 @@ def scripted(monkeypatch):
     script = type("Script", (ScriptedLearner,), {"instances": []})
     monkeypatch.setattr(membership, "Leader", script)
     return script
+
+
+@pytest.fixture
+def failures(monkeypatch):
+    """Collect the exit codes with which learners will fail after their scripts have ended."""
+    codes = []
+    monkeypatch.setattr(lifecycle, "report_incomplete", lambda reason, code: codes.append(code))
+    return codes
 
 
 @pytest.fixture

@@ -10,7 +10,6 @@ from transformers import TrainerCallback
 
 from hf_diloco.core import auxiliary
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.processes import lifecycle
 from hf_diloco.storage.saved_run import run_at_step
 from hf_diloco.syncer import service
 from hf_diloco.syncer.export.model_directory import export_checkpoint
@@ -19,14 +18,6 @@ from hf_diloco.syncer.learners.amendments import Amendments
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
 
 WARNING = "RUN_DIR/model may lack the change"
-
-
-@pytest.fixture
-def failures(monkeypatch):
-    """Collect the exit codes with which learners will fail after their scripts have ended."""
-    codes = []
-    monkeypatch.setattr(lifecycle, "report_incomplete", lambda reason, code: codes.append(code))
-    return codes
 
 
 def with_state(trainer):

@@ -1,5 +1,6 @@
 """Tests that the exported model, loaded with the usual loader, behaves like the output of save_model()."""
 
+import tempfile
 from types import SimpleNamespace
 
 import peft
@@ -71,6 +72,22 @@ def test_configuration_changes_during_training_are_exported(run):
     assert exported.model.config.problem_type == "multi_label_classification"
     scores = [{row["label"]: row["score"] for row in classify("a", top_k=None)} for classify in (saved, exported)]
     assert scores[1] == pytest.approx(scores[0], abs=1e-6)
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize("is_lost_at_the_end", [False, True])
+def test_learner_fails_if_the_export_lacks_its_configuration(run, monkeypatch, tmp_path, failures, is_lost_at_the_end):
+    class LosesDirectory(RenamesLabels):
+        def on_step_begin(self, args, state, control, **kwargs):
+            is_lost = is_lost_at_the_end or state.global_step == 0
+            monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "deleted" if is_lost else tmp_path))
+            super().on_step_begin(args, state, control, **kwargs)
+
+    run = run(expected_learners=1)
+    run.train(trainer := run.trainer(0, LosesDirectory()))
+    labels = transformers.AutoConfig.from_pretrained(run.directory.model).id2label
+    assert (labels != trainer.model.config.id2label) == is_lost_at_the_end
+    assert failures == ([78] if is_lost_at_the_end else [])
 
 
 class FailsOnFirstBatch(TrainerCallback):

@@ -103,6 +103,7 @@ class Shutdown:
         self.has_ended = self.holds_global or not self.stop_requested
         if self.holds_global:
             has_ended(self._plugin.syncer)
+            self._files.report_unsent()
 
     def keep_global(self, best: str | None = None) -> None:
         """Restore the final global parameters and warn if they were modified. Skipped if any rank sets ``best``."""

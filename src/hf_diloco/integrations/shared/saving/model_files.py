@@ -30,6 +30,8 @@ from hf_diloco.integrations.shared.saving.saves import unguarded
 from hf_diloco.integrations.shared.saving.sentence_model import is_sentence_model, save_without_weights
 from hf_diloco.learner.model.adapters import adapter_file_names, adapter_name, injected_adapter
 from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.processes import lifecycle
+from hf_diloco.processes.target import NOT_ATTACHABLE
 from hf_diloco.storage.base_model.files import config_origin
 
 logger = logging.getLogger(__name__)
@@ -48,16 +50,6 @@ def model_files(parameters: ModelParameters, processing_class: Any = None) -> di
     return _collect(parameters, find_preprocessors(parameters.model, processing_class))
 
 
-def changed_files(parameters: ModelParameters, known: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return the configuration files that differ from ``known``, e.g. because the model has set ``problem_type``."""
-    try:
-        files = _collect(parameters, [])
-    except (OSError, TypeError, ValueError) as error:
-        logger.warning("The export keeps the model's earlier configuration. The current one cannot be saved: %s", error)
-        return {}
-    return {name: content for name, content in files.items() if name != NOTES_FILE and known.get(name) != content}
-
-
 class ConfigFiles:
     """Keeps the syncer's copy of the model's configuration files current, once the learner has taken a step."""
 
@@ -70,6 +62,7 @@ class ConfigFiles:
         self._send = send  # only on rank 0
         # Starts empty: the syncer's files may come from an earlier version of the script that never trained.
         self._sent: dict[str, bytes] = {}
+        self._disk_error = ""  # of the latest attempt to collect the files
 
     def step(self) -> None:
         """Send the files after the first step, in which a model may complete its configuration."""
@@ -83,12 +76,30 @@ class ConfigFiles:
             self._send({name: content for name, content in self._files.items() if name != NOTES_FILE})
 
     def send_changes(self) -> None:
-        """Send the files that are new or have changed."""
+        """Send the files that are new or have changed, for example because the model has set ``problem_type``."""
         if not self.has_stepped or self._send is None:
             return
-        if changed := changed_files(self._parameters, self._sent):
+        try:
+            files = _collect(self._parameters, [])
+        except (OSError, TypeError, ValueError) as error:
+            # After the other errors, the script's own save fails too.
+            self._disk_error = str(error) if isinstance(error, OSError) else ""
+            logger.warning("The model's current configuration cannot be saved for the export: %s", error)
+            return
+        self._disk_error = ""
+        del files[NOTES_FILE]
+        if changed := {name: content for name, content in files.items() if self._sent.get(name) != content}:
             self._sent.update(changed)
             self._send(changed)
+
+    def report_unsent(self) -> None:
+        """Make the learner fail when its script ends, if a disk has kept the final configuration from the syncer."""
+        if self._disk_error:
+            problem = (
+                "RUN_DIR/model may have an outdated configuration, because the temporary directory has failed: "
+                f"{self._disk_error}. Use the model that the script saves."
+            )
+            lifecycle.report_incomplete(problem, NOT_ATTACHABLE)
 
 
 def _collect(parameters: ModelParameters, preprocessors: Sequence[Any]) -> dict[str, bytes]:
