@@ -102,7 +102,7 @@ def test_edit_of_trained_weights_is_saved_exactly(run, tmp_path, caplog, add, ha
 
 
 @pytest.mark.parametrize(
-    ("event", "has_buffer", "num_learners", "length"),
+    ("event", "has_state", "num_learners", "length"),
     [
         ("on_epoch_end", False, 1, {"num_train_epochs": 2}),
         ("on_epoch_end", False, 2, {"max_steps": 6}),
@@ -111,7 +111,7 @@ def test_edit_of_trained_weights_is_saved_exactly(run, tmp_path, caplog, add, ha
         ("on_save", True, 1, {"max_steps": 3, "save_strategy": "epoch"}),
     ],
 )
-def test_edit_after_the_last_step_is_saved_exactly(run, caplog, event, has_buffer, num_learners, length):
+def test_edit_after_the_last_step_is_saved_exactly(run, caplog, event, has_state, num_learners, length):
     def prune_at_the_end(args, state, control, model, **kwargs):
         if control.should_training_stop:  # The syncer may reject an update that contains an earlier edit.
             prune(model)
@@ -119,7 +119,8 @@ def test_edit_after_the_last_step_is_saved_exactly(run, caplog, event, has_buffe
     run = run(expected_learners=num_learners, recipe_learners=1)
     trainers = [learner(run, learner_id, table(16), **length) for learner_id in range(num_learners)]
     for trainer in trainers:
-        trainer.model.register_buffer("count", torch.zeros(1), persistent=has_buffer)
+        if has_state:
+            AfterStep(with_state(trainer), lambda state, model=trainer.model: model.frozen.add_(1))
         prunes = TrainerCallback()
         setattr(prunes, event, prune_at_the_end)
         trainer.add_callback(prunes)
@@ -128,6 +129,23 @@ def test_edit_after_the_last_step_is_saved_exactly(run, caplog, event, has_buffe
     for trainer in trainers:
         torch.testing.assert_close(exported(run), dict(trainer.model.state_dict()))
     assert WARNING not in caplog.text
+
+
+def test_last_edits_of_a_model_with_changing_buffers_are_saved_exactly(run):
+    def edit(model):
+        prune(model)
+        model.queue[1] = 7
+
+    run = run()
+    trainer = learner(run, 0, table(16), max_steps=3)
+    trainer.model.register_buffer("count", torch.zeros(()))
+    trainer.model.register_buffer("queue", torch.zeros(10_000))
+    trainer.model.register_forward_pre_hook(lambda model, _: model.count.add_(1) and None)
+    at_last_step(trainer, edit)
+    run.train(trainer)
+    saved = exported(run)
+    assert (saved["layers.0.weight"][0].any(), saved["count"], saved["queue"][1]) == (False, 3, 7)
+    torch.testing.assert_close(saved, dict(trainer.model.state_dict()), rtol=0, atol=0)
 
 
 def test_edit_does_not_hide_the_training_of_an_extension(run):

@@ -99,11 +99,14 @@ class SwapsInInitialWeights(TrainerCallback):
 def late_learner(run, *, has_buffer=False, **arguments):
     """Train a run for an epoch, and return its extension with a new Trainer."""
 
+    def count_batch(model, _):
+        model.count.add_(model.training)
+
     def create(run, num_epochs, **arguments):
         trainer = learner(run, 0, table(16), num_train_epochs=num_epochs, learning_rate=0.2, **arguments)
         if has_buffer:
             trainer.model.register_buffer("count", torch.zeros(()))
-            trainer.model.register_forward_pre_hook(lambda model, _: model.count.add_(model.training) and None)
+            trainer.model.register_forward_pre_hook(count_batch)
         return trainer
 
     first = run()
@@ -121,7 +124,7 @@ def test_copy_at_the_last_step_is_undone(run, caplog, has_buffer, resumes):
     assert swaps.is_swapped
     saved = load_file(f"{trainer.args.output_dir}/checkpoint-{trainer.state.global_step}/model.safetensors")
     for tensors in exported(run), dict(trainer.model.state_dict()), saved:
-        torch.testing.assert_close(tensors, swaps.other, rtol=0, atol=0.02 if has_buffer else 0)
+        torch.testing.assert_close(tensors, swaps.other, rtol=0, atol=0)
     assert caplog.text.count(WARNING) == 1
 
 

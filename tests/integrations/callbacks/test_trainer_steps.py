@@ -199,13 +199,13 @@ def test_saved_model_has_what_a_callback_changed_at_the_last_step(run, length):
 
 
 @pytest.mark.parametrize("has_buffer", [False, True])
-def test_last_step_shows_the_global_model_unless_callbacks_could_change_stored_state(run, has_buffer):
+def test_last_step_shows_the_global_model_with_or_without_buffers(run, has_buffer):
     run = run()
     trainer = learner(run, 0, table(16), max_steps=2)
     trainer.model.register_buffer("count", torch.zeros(1), persistent=has_buffer)
     seen = AfterStep(trainer, lambda state: adapter(trainer).member.holds_global)
     run.train(trainer)
-    assert seen.results == [False, not has_buffer]
+    assert seen.results == [False, True]
 
 
 @pytest.mark.parametrize("changed_at", [(), (1, 2), (2,)], ids=str)

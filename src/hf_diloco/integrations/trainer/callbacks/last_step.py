@@ -17,7 +17,7 @@ from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.trainer.callbacks.missed_steps import is_own_code
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.model.changes import ChangeDetector
-from hf_diloco.learner.model.stored import Stored
+from hf_diloco.learner.model.stored import Stored, checksum, is_plain, local_shard
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.target import NOT_ATTACHABLE
 
@@ -36,6 +36,7 @@ class LastStep:
         self._link = member.learner.reports if isinstance(member.learner, Leader) else None
         self._shapes = {name: stored.shape for name, stored in member.parameters.run_tensors().items()}
         self._state_changes = ChangeDetector(self._state())
+        self._final_buffers: dict[str, int] = {}  # checksums, because a sample misses a sparse write
         self._is_expected = False  # The syncer will wait for an amendment, but the final model has not arrived yet.
         self._is_watching = False
         self._checksums: dict[str, int] = {}  # of the trained weights, after the latest event
@@ -49,8 +50,8 @@ class LastStep:
             self._expect_amendment()
 
     def finish_first(self, ending: Callable[[], None]) -> None:
-        """Call ``ending`` now, unless the model has changing state, whose last values all learners must average."""
-        if self._on_any_rank(self._parameters.buffer_names() or self._changed_state()):
+        """Call ``ending`` now, unless training changes frozen parameters, whose last values all must average."""
+        if self._on_any_rank(self._changed_state() - self._parameters.buffer_names()):
             return
         self._expect_amendment()
         ending()
@@ -66,6 +67,7 @@ class LastStep:
         if self._is_expected and self._member.holds_global:
             self._is_expected, self._is_watching = False, True
             self._state_changes = ChangeDetector(self._state())
+            self._final_buffers = self._buffer_checksums()
         return self._is_watching
 
     def after_callbacks(self) -> None:
@@ -130,7 +132,13 @@ class LastStep:
 
     def _changed_state(self) -> set[str]:
         self._state_changes.check(self._state(), wait=True)
-        return self._state_changes.changed
+        written = self._final_buffers.items() - self._buffer_checksums().items()
+        return self._state_changes.changed | {name for name, _ in written}
+
+    def _buffer_checksums(self) -> dict[str, int]:
+        tensors = self._parameters.auxiliary_tensors()
+        shards = {name: local_shard(tensors[name].tensor) for name in self._parameters.buffer_names()}
+        return {name: checksum(shard) for name, shard in shards.items() if is_plain(shard)}
 
     def _state(self) -> dict[str, Stored]:
         tensors = self._parameters.auxiliary_tensors()
