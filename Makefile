@@ -21,7 +21,6 @@ venv: $(STAMP)
 $(STAMP): pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
 	$(RUN) pip install --quiet --upgrade pip
-	$(RUN) pip install --quiet --no-compile -c constraints.txt torch==2.13.0
 	$(RUN) pip install --quiet --no-compile -c constraints.txt -e '.[dev]'
 	$(COMPILE)
 	touch $@

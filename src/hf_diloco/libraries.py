@@ -12,10 +12,10 @@ from hf_diloco.errors import UnsupportedError
 
 TESTED_VERSIONS = {  # as in constraints.txt
     "accelerate": "1.16.0",
-    "datasets": "5.2.0",
-    "deepspeed": "0.19.8",
+    "datasets": "5.3.0",
+    "deepspeed": "0.20.4",
     "peft": "0.22.0",
-    "torch": "2.13.0",
+    "torch": "2.16.0",
     "transformers": "5.27.1",
 }
 

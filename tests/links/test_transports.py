@@ -117,7 +117,7 @@ def test_auto_transport_falls_back_if_self_test_fails(stack, monkeypatch, caplog
 
 
 def test_listener_survives_deeply_nested_request(stack):
-    """On Python 3.12 and later, deeply nested JSON overflows a small stack before it reaches the recursion limit."""
+    """Deeply nested JSON overflows a small stack before it reaches the recursion limit."""
     syncer = listen(stack, "rpc")
     before = descendants("hf_diloco.links.port.listener")
     token = Token(TOKEN, None)

@@ -273,8 +273,7 @@ class SyncerConfig:
         "On a resume, it applies to the remaining steps. Default: recipe_learners times the step of the first learner "
         "to connect, unless that one fails first.",
     )
-    # Python 3.10 cannot evaluate `InitVar[...]` as a type hint.
-    _origin: InitVar = None  # type: ignore[type-arg]
+    _origin: InitVar[_Origin | None] = None
 
     def __post_init__(self, origin: _Origin | None) -> None:
         arguments = with_named_factories({name: plain(getattr(self, name)) for name in DEFAULTS})

@@ -29,7 +29,7 @@ from hf_diloco.systems import after_fork, resource
 logger = logging.getLogger(__name__)
 
 PARENT_POLL_SECONDS = 0.2
-_THREAD_STACK_BYTES = 8 << 20  # with less, deeply nested JSON can overflow the stack on Python 3.12 and later
+_THREAD_STACK_BYTES = 8 << 20  # with less, deeply nested JSON can overflow the stack
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 _SETTINGS = ("HF_DILOCO_PROXY", "NO_PROXY", "no_proxy", "HF_DILOCO_LOG_LEVEL")  # the variables that a helper reads
@@ -107,7 +107,6 @@ def start(module: str, arguments: Sequence[str]) -> tuple[subprocess.Popen[bytes
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             env=_environment(),
-            cwd="/" if sys.version_info < (3, 11) else None,  # Python 3.10 ignores PYTHONSAFEPATH
         )
     return process, ours
 

@@ -56,13 +56,7 @@ def find_preprocessors(model: nn.Module, given: Any = None) -> list[Any]:
 
 
 def _variables(frame: FrameType) -> list[Any]:
-    scope = frame.f_locals
-    values = [*scope.values(), *frame.f_globals.values()]
-    # Before Python 3.13, a function's frame caches this copy, which would keep a model alive after `del model`. The
-    # frame, `scope` and the argument are three references. A fourth means that the script has kept `locals()`.
-    if frame.f_code.co_flags & inspect.CO_OPTIMIZED and type(scope) is dict and sys.getrefcount(scope) <= 3:
-        scope.clear()
-    return values
+    return [*frame.f_locals.values(), *frame.f_globals.values()]
 
 
 def _instances(values: list[Any], kind: type) -> list[Any]:
