@@ -4,8 +4,6 @@ A small Llama is trained on the source code of Python's standard library. The de
 It exits with code 1 if any check fails. The times are only shown, because they depend on what else the machine does.
 """
 
-from __future__ import annotations
-
 import argparse
 import datetime
 import json

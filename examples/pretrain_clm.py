@@ -10,8 +10,6 @@ The only change to a standard script is ``DiLoCoCallback``, which also distribut
 By default, it trains a byte-level Llama with 0.9M parameters on the source code of Python's standard library.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import sys

@@ -9,8 +9,6 @@ and exported to ``RUN_DIR/model``. Requires ``pip install trl peft``.
     hf-diloco launch --num-learners 2 examples/sft_lora.py $RECIPE --output_dir out
 """
 
-from __future__ import annotations
-
 from datasets import load_dataset
 from trl import ModelConfig, ScriptArguments, SFTConfig, SFTTrainer, TrlParser, get_peft_config
 

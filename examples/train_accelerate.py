@@ -8,8 +8,6 @@ This script uses the same data and models as ``pretrain_clm.py``, but has its ow
         --batch_size 2 --gradient_accumulation_steps 2
 """
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Global test setup: checks that every test has a marker and leaves no process behind."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import logging

@@ -7,8 +7,6 @@ syncer, reporting which ones were used, and loading the batches. Exits with 1 if
 time, or if a ten times larger dataset doubles the size or the resume time of the syncer's data state.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -8,8 +8,6 @@ For the accuracy and the size of the sample, two scripted learners have 20 % of 
 Exits with 1 if the check costs over 1 % of a step, is off by over 5 points, or needs more memory in a longer run.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

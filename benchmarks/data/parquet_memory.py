@@ -7,8 +7,6 @@ files are hard links to one file of uncompressed text. Exits with 1 if the peak 
 reaches 1 GB, or exceeds that on files a tenth as large by more than 20 %.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

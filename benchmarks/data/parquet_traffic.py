@@ -6,8 +6,6 @@ The store is a local stand-in with the defaults of s3fs, which reads ahead in bl
 is fetched more than 1.2 times.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

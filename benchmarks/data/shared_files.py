@@ -8,8 +8,6 @@ simulated step stands for 50 real ones, and is charged the waits of all its read
 if waits add more than 2 %.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

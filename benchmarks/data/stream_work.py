@@ -11,8 +11,6 @@ its first batches. Apart from that, every start identifies the dataset by its fi
 than one batch of the map, whatever the size of the files.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

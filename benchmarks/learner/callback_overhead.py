@@ -14,8 +14,6 @@ Exits with 1 if the mean or the 95th percentile exceeds 2 % of the mean step. Th
 because it depends on other load. tests/integrations/test_stalled_link.py checks that no step waits for the network.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

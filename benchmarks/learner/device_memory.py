@@ -11,8 +11,6 @@ memory, which is measured as the size of PyTorch's pinned memory cache. The exit
 differs from `plan` by more than 10 %.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

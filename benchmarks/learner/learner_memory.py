@@ -11,8 +11,6 @@ processes, minus its size before joining. The private memory of the RPC processe
 printed separately. The exit code is 1 if a peak exceeds --limit.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

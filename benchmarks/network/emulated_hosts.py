@@ -1,7 +1,5 @@
 """Runs processes on emulated hosts, each of which is a network namespace behind its own link."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

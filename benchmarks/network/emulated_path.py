@@ -3,8 +3,6 @@
 Needs root, gcc and iproute2. Call this only in a namespace of your own, such as that of `unshare --net`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -21,8 +21,6 @@ Needs root, gcc, iproute2, dict-gcide, idle cores, torchft 0.2.0, and OpenTeleme
 import. A stored run is repeated only if its code has changed. All runs together take about two hours.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import os

@@ -5,8 +5,6 @@ Checkpoints cost neither time nor traffic, as if they were written in the backgr
 interval is therefore one step.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -3,8 +3,6 @@
 A replacement has no checkpoint, so its optimizer starts from the run's summary.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -4,8 +4,6 @@ A training process leaves its records in the working directory. Their times are 
 emulated hosts share.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Stores the results of race.py."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path

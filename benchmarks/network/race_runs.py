@@ -1,7 +1,5 @@
 """Runs one system for race.py, kills its machines, and measures what its processes leave behind."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Defines what all systems in race.py share: the hosts, their links, their speed and the kills."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """Defines the systems of race.py, and tunes their settings on a seed that the race does not use."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import cache

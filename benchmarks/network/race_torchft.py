@@ -4,8 +4,6 @@ A replacement gets the model and the optimizer's state from a survivor. Gradient
 sends fp32, because its only other format needs Triton.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

@@ -18,8 +18,6 @@ until every `train()` has returned. Needs root, gcc and iproute2.
     python benchmarks/network/whole_job.py NEW_DIRECTORY cloud --ddp
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -1,7 +1,5 @@
 """The layouts and the results of the whole-job benchmarks. All times are in steps of one machine."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

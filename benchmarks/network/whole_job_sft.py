@@ -1,7 +1,5 @@
 """The fine-tuning task of whole_job_virtual.py, and its baselines on the same examples."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

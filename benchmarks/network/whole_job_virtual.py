@@ -23,8 +23,6 @@ held-out loss, divided by that of data-parallel training with as many machines o
     python benchmarks/network/whole_job_virtual.py cloud --steps 200 600 --upload-steps 60 --sft
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections.abc import Sequence

@@ -21,8 +21,6 @@ The exit code is 1 if an estimate is off by more than 10 %. Check a change of th
     --layers 288 --syncer-shards 3 --early-merges --steps 34 --step-seconds 8
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -9,8 +9,6 @@ The fragments, the interval and the overlap for Table 13 were fitted too. A good
 the simulator is right.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import random

@@ -9,8 +9,6 @@ because the status cannot foresee crashes.
     python benchmarks/planning/traffic.py [--only NAME ...]
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ Exits with 1 if a loss is more than 1 % higher, or if healthy runs lose more tha
 A learner whose data becomes harder may have updates rejected, but must not be excluded.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

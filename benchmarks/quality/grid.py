@@ -12,8 +12,6 @@ confirm it on the fresh ones. The exit code is 1 if a cell misses its target. Ne
 The default group of cells is "rule". runner/cells.py defines all groups, and README.md gives their costs.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

@@ -8,8 +8,6 @@ One is killed halfway, and replaced by a process with an empty directory. Prints
 time and the syncer's cost for each run, and exits with 1 if the default raises the loss by more than 0.5 %.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

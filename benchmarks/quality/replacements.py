@@ -10,8 +10,6 @@ three times, once together with the other, and is replaced by a process with an 
 while a replacement starts, so this measures no times. Exits with 1 if the kills raise the loss by more than 1 %.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

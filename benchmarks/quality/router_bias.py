@@ -11,8 +11,6 @@ The load is that of a layer's busiest expert relative to the mean, on held-out t
 learners are at most 2 % above one machine in loss and 10 % in load, and every export has trained biases.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

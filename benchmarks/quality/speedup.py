@@ -17,8 +17,6 @@ Exits with 1 unless most seeds of each row meet its target. All rows count their
 Needs gcc and dict-gcide.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import statistics

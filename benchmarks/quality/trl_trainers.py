@@ -7,8 +7,6 @@ the held-out fall in loss (SFT), reward margin (DPO) or rise in reward (GRPO). `
 after `--`. The exit code is 0 only if the learners reach 0.9 of plain training's mean progress with every method.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

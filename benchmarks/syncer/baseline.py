@@ -1,7 +1,5 @@
 """Runs benchmark workers on the source of an earlier commit."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

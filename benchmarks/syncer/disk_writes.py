@@ -15,8 +15,6 @@ The recovery is the longest possible one: the syncer exits without saving, and t
 process then loads the previous checkpoint and replays the whole journal, neither of which is in the page cache.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

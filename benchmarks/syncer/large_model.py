@@ -10,8 +10,6 @@ Exits with code 1 if a process exceeds 13 bytes per parameter. Below a billion p
 buffers are still allowed 1 GB.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import resource

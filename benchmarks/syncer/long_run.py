@@ -4,8 +4,6 @@ A real syncer merges the updates of scripted learners in one process, without a 
 length, `hf-diloco report` and a replay with the same scripted learners read the whole tape. Each is a new process.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import secrets

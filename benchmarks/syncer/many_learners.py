@@ -94,7 +94,7 @@ def main():
     torch.set_num_threads(1)
     counts = parser.parse_args().num_learners
     rounds = [list(map(measure, counts)) for _ in range(NUM_ROUNDS)]
-    costs = list(map(seconds_per_message, counts, zip(*rounds, strict=True)))
+    costs = list(map(seconds_per_message, counts, zip(*rounds, strict=True), strict=True))
     sys.exit(costs[-1] > MAX_GROWTH * costs[0])
 
 

@@ -13,8 +13,6 @@ independent single-threaded processes shows how much the machine gains from more
 for matrix products that stay in the CPU cache.
 """
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import json

@@ -1,7 +1,5 @@
 """Fake learners that immediately send random updates to a real syncer, without using a model or the network."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -16,8 +16,6 @@ access. Exits with code 1 if N shards carry less than 0.8 N times the traffic of
 of the state.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -12,8 +12,6 @@ estimate. With --network they connect over TLS on loopback. Their ends of the co
 so the estimate counts transfers twice.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -8,8 +8,6 @@ out the limits of the memory's bandwidth and of Python's lock.
 tools/simulate/merge_cost.py takes its constants from here.
 """
 
-from __future__ import annotations
-
 import argparse
 import heapq
 import math

@@ -1,5 +1,6 @@
 """Generate the settings, CLI, metrics and API pages from the source. `make docs` runs this script."""
 
+import annotationlib
 import dataclasses
 import inspect
 import re
@@ -137,7 +138,7 @@ def _metrics() -> Iterator[str]:
 
 
 def _signature(name: str, function: Any) -> str:
-    signature = inspect.signature(function)
+    signature = inspect.signature(function, annotation_format=annotationlib.Format.STRING)
     parts: list[str] = []
     for one in signature.parameters.values():
         if one.kind is one.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):

@@ -1,7 +1,5 @@
 """Reads the limits that a container or a Slurm job puts on this process, in Linux's control groups."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -14,7 +14,7 @@ import shlex
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from hf_diloco.core.scalars import plain
 from hf_diloco.core.setting_names import advise_on_name
@@ -34,8 +34,6 @@ _COPY_TOKEN = (
     "Copy the file `token` from the syncer's run directory to this machine and set HF_DILOCO_TOKEN_FILE to its path."
 )
 
-_Class = TypeVar("_Class", bound=type[Any])
-
 
 @dataclass(frozen=True)
 class _NotGiven:
@@ -51,7 +49,7 @@ def _setting(default: Any, help: str, *, repr: bool = True) -> Any:
     return field(default=_NotGiven(default), repr=repr, metadata={"help": help})
 
 
-def _explain_wrong_arguments(cls: _Class) -> _Class:
+def _explain_wrong_arguments[Class: type[Any]](cls: Class) -> Class:
     """Add advice to the errors that the plugin's generated constructor raises for unknown arguments."""
     generated = cls.__init__
     names = [one.name for one in fields(cls)]

@@ -1,7 +1,5 @@
 """Exceptions and warnings. Catch `DiLoCoError` to handle any of the exceptions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

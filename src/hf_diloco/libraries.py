@@ -1,7 +1,5 @@
 """Knows the versions of other libraries, and explains errors that arise when one lacks a private name that we use."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import sys

@@ -3,8 +3,6 @@
 They apply to what a user passes, not to what a run has stored. docs/support.md lists them.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import math

@@ -1,7 +1,5 @@
 """The differences between Linux, where everything runs, and Windows and macOS, where only a learner does."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os
@@ -74,7 +72,7 @@ def unacknowledged_bytes(sock: socket.socket) -> int:
     """Return the number of bytes still in the kernel send buffer, or 0 if unknown."""
     try:
         return int.from_bytes(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder) if is_linux() else 0
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 
@@ -85,5 +83,5 @@ def round_trip_ratio(sock: socket.socket) -> float:
     try:
         current, shortest = _TCP_INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
         return float(current / shortest)
-    except (OSError, struct.error, ZeroDivisionError):
+    except OSError, struct.error, ZeroDivisionError:
         return math.inf

@@ -1,7 +1,5 @@
 """The clock of the code that runs in both real and virtual time. Such a module imports this one as ``time``."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Trains a tiny model on two learners, and compares the run's model directory with the learners' models."""
 
-from __future__ import annotations
-
 import threading
 from functools import partial
 from pathlib import Path

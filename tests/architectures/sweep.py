@@ -1,7 +1,5 @@
 """Train every model type of Transformers, or the given ones, on two learners, and reload the result."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import tempfile

@@ -1,7 +1,5 @@
 """Shrinks the default configuration of any model type, and keeps one layer of each kind."""
 
-from __future__ import annotations
-
 from typing import Any
 
 _NAMES_BY_LIMIT = {

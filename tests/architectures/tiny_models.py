@@ -1,7 +1,5 @@
 """Builds a tiny model and its examples for each model type, without hf-diloco."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any, NamedTuple
 

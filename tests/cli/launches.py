@@ -1,7 +1,5 @@
 """A helper for running `hf-diloco launch` and inspecting its processes."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

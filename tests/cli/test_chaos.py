@@ -1,7 +1,5 @@
 """End-to-end tests for the ``hf-diloco chaos`` command."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """End-to-end tests for the `hf-diloco guard` command."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that `hf-diloco launch` always exits, reports the outcome and cleans up its processes."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -4,8 +4,6 @@ The model is represented by the list of examples that it was trained on. There i
 `tests/fault_simulation` is the test of recovery under random faults.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import json

@@ -181,7 +181,7 @@ def test_held_out_examples_are_never_read():
 def test_shards_are_representative_of_sorted_and_periodic_data(file_starts, num_shards):
     whole = range(4000)
     if file_starts:
-        whole = stream_of(list(map(range, file_starts, [*file_starts[1:], 4000])))
+        whole = stream_of(list(map(range, file_starts, [*file_starts[1:], 4000], strict=True)))
     for index in range(num_shards):
         shard = values(shard_dataset(whole, num_shards=num_shards, shard=index))
         expected = dict.fromkeys(range(4), 1000 / num_shards)

@@ -1,7 +1,5 @@
 """Helpers for running syncers and learners as subprocesses in tests."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -4,8 +4,6 @@ The ranks are forked from this process, which has already imported torch (see ``
 rank fails, the remaining ranks are killed.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import signal

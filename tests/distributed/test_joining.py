@@ -1,7 +1,5 @@
 """Tests for the errors raised when a learner cannot join."""
 
-from __future__ import annotations
-
 import re
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A Trainer script that loads the whole dataset and logs the examples that its model receives."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

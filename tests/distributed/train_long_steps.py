@@ -1,7 +1,5 @@
 """A script whose last rank receives SIGTERM early in a long step or an evaluation."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """A minimal Accelerate loop for one or several processes."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """A script that trains one of several architectures, for test_models.py."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A Trainer script with one bad example, which logs the examples that its model receives."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

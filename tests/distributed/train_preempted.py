@@ -1,7 +1,5 @@
 """A script for the preemption tests, with evaluation, DataLoader workers and code after training."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from pathlib import Path

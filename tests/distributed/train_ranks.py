@@ -1,7 +1,5 @@
 """A Trainer script for one or several ranks, each of which records its state at every step."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

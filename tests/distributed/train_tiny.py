@@ -1,7 +1,5 @@
 """A minimal Trainer script that trains a tiny byte-level Llama on Python source code."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

@@ -1,7 +1,5 @@
 """Tests that links, paths and names in the documentation exist. `make docs` also checks link anchors."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Tests for the demo started by `make demo`."""
 
-from __future__ import annotations
-
 import os
 import re
 import statistics

@@ -1,7 +1,5 @@
 """Tests that the cluster and Accelerate configs in examples/ are valid and only use commands that exist."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests for running examples/sft_lora.py with two learners."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

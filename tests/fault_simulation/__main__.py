@@ -3,8 +3,6 @@
 `python tests/fault_simulation 7` repeats seed 7, and `0:200` runs 200 seeds.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import multiprocessing

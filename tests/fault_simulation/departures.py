@@ -3,8 +3,6 @@
 Every such wait has a deadline, so no other check would notice that it is in vain.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -4,8 +4,6 @@ A power cut loses the bytes that were not flushed. Changes to directories, such 
 A disk that holds more than its capacity refuses every flush, as a file system with delayed allocation does.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """Ends a run with the default settings in each possible way, while its third learner is slow, absent or just back."""
 
-from __future__ import annotations
-
 from fault_simulation.checks.marks import check_run, expect
 from fault_simulation.checks.results import check_result
 from fault_simulation.faults import slow_down

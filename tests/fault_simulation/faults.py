@@ -3,8 +3,6 @@
 Each function returns as soon as its fault has begun, so the next one often strikes during the recovery.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 from collections.abc import Callable

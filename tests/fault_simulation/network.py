@@ -3,8 +3,6 @@
 The two ends of a broken connection notice it at different times, as they do when a heartbeat times out.
 """
 
-from __future__ import annotations
-
 import queue
 from collections import Counter, defaultdict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The inner optimizer of a simulated learner, which only records the settings that each step would use."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

@@ -4,8 +4,6 @@ Each fragment ends with one block of weights. They are small, so they leave the 
 they are. The loss falls from 2 to 1. Adding progress that the model has already made raises it again.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Draws the settings, speeds and data of a run from a seed."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, replace

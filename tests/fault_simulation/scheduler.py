@@ -1,7 +1,5 @@
 """Runs the threads of simulated processes one at a time, in virtual time and in an order that a seed decides."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

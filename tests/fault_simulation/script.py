@@ -5,8 +5,6 @@ exactly if the step's parameter, its mark, is not zero. The step also descends o
 its mark in a buffer. That mark is finite even if the step is faulty, so only the fate of the step can keep it out.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Puts the simulated clock, threads, disk and network in place of the real ones. This lasts until the process exits."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Starts simulated processes, and restarts each one after a delay of its own, as a cluster's scheduler does."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from typing import Any

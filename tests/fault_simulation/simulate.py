@@ -1,7 +1,5 @@
 """Runs the simulation of one seed, and describes its outcome."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib

@@ -1,7 +1,5 @@
 """An object store for mirrors at ``simulated://BUCKET``, with slow requests, failures and denied deletes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any

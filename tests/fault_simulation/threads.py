@@ -1,7 +1,5 @@
 """The parts of `threading`, `queue` and `concurrent.futures` that hf-diloco uses, built on the scheduler."""
 
-from __future__ import annotations
-
 import queue
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
@@ -177,7 +175,7 @@ class Executor:
         self.shutdown()
 
     def map(self, function: Callable[..., Any], *iterables: Iterable[Any]) -> Iterable[Any]:
-        return map(function, *iterables)
+        return map(function, *iterables, strict=False)
 
     def submit(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[Any]:
         future: Future[Any] = Future()

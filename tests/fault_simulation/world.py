@@ -1,7 +1,5 @@
 """The processes of a simulation, and its own record of what they have trained and sent."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

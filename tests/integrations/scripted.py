@@ -15,7 +15,7 @@ from hf_diloco.protocol.schedule import Schedule
 class ScriptedLearner:
     """A fake learner that skips global steps and ends the run at the steps chosen by the test."""
 
-    instances: list["ScriptedLearner"] = []  # noqa: RUF012
+    instances: list[ScriptedLearner] = []  # noqa: RUF012
     starts_at = None
     jumps = {}  # noqa: RUF012
     ends_at = None

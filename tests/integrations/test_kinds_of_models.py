@@ -1,7 +1,5 @@
 """Tests that train each model type with two Trainers and compare the export with the syncer's parameters."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for SIGTERM handling, using a real Trainer and a fake learner."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

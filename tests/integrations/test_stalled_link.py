@@ -1,7 +1,5 @@
 """Tests that training steps are not blocked when the connection stalls during a transfer."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

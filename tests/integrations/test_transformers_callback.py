@@ -163,8 +163,8 @@ def test_late_join_reshuffles_but_resume_preserves_order(tmp_path, scripted):
     other = batches("b", 0)
     later = batches("c", 20)
     assert len(first) == len(other) == len(later) == 16
-    assert all(map(torch.equal, first, other))
-    assert not any(map(torch.equal, first, later))
+    assert all(map(torch.equal, first, other, strict=True))
+    assert not any(map(torch.equal, first, later, strict=True))
     for path, start in (("a", 0), ("c", 20)):  # 10 batches make an epoch: the checkpoint of step 16 is in the second
         whole = batches(f"{path} whole", start) + batches(f"{path} whole", 30, resume=True)
         going_on = batches(f"{path} again", start, resume=None, num_train_epochs=5)

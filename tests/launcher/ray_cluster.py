@@ -3,8 +3,6 @@
 Each node has its own network namespace, process table and disk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

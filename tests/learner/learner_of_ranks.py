@@ -6,8 +6,6 @@ All ranks train on the same batch, so that gradient averaging is exact. After ea
 parameters), rank 0 checks that all fragments are bitwise identical to those of the single process.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading
@@ -164,7 +162,7 @@ def stages(trained: Trained) -> Iterator[str]:
             assert trained.parameters.holds(fragment, value)
     zeros = [torch.zeros(fragment.num_parameters) for fragment in trained.layout.fragments]
     # a rank may own no rows of some fragments
-    assert not all(map(trained.parameters.holds, trained.layout.fragments, zeros))
+    assert not all(map(trained.parameters.holds, trained.layout.fragments, zeros, strict=True))
     yield "after writing"
     trained.train()
     trained.train()

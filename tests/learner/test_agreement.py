@@ -1,7 +1,5 @@
 """Tests for coordination between the ranks of a learner. The ranks run as threads with real gloo process groups."""
 
-from __future__ import annotations
-
 import datetime
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests for detecting missing optimizer state and warming up the learning rate in that case."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """A separate network namespace for learners, connected to the test process by a veth pair."""
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import os

@@ -7,8 +7,6 @@ far_end.py trainer PORT LEARNER TIMEOUT SIZE      send SIZE bytes after each ech
 far_end.py isolated FD LEARNER TIMEOUT SIZE       run a trainer in a new namespace and send a listening socket over FD
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import json

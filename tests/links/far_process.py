@@ -1,7 +1,5 @@
 """Runs far_end.py in a separate process."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

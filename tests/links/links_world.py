@@ -1,7 +1,5 @@
 """Helpers for link tests: waiting for events, checksummed payloads and finding processes."""
 
-from __future__ import annotations
-
 import time
 import zlib
 from collections.abc import Callable

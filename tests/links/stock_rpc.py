@@ -4,8 +4,6 @@ For each type of RPC call, it tries to make the process listening on loopback po
 whether this succeeded.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Tests for resource limits, auth tokens and the TLS relay. These tests start no processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

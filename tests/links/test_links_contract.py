@@ -1,7 +1,5 @@
 """Tests that every link implementation must pass."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests for links whose processes are killed, suspended or sent invalid data."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

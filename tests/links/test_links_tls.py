@@ -1,7 +1,5 @@
 """Tests for TLS authentication and encryption between machines."""
 
-from __future__ import annotations
-
 import re
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Tests that invalid data sent to the ports of a run does not disrupt its traffic."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import re

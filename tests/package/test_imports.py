@@ -1,7 +1,5 @@
 """Tests for package layering, the dependencies of the core package, and lightweight imports."""
 
-from __future__ import annotations
-
 import ast
 import collections
 import functools

@@ -1,7 +1,5 @@
 """Run random jobs with and without one learner. `python tests/pairs 7` repeats seed 7, and `0:500` runs 500 seeds."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

@@ -1,7 +1,5 @@
 """Compares the runs of a job with and without its extra learner."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import NamedTuple

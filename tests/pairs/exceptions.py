@@ -3,8 +3,6 @@
 Each needs its cause on the tape. It excuses what the tape shows, up to what the machines and their links can explain.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 

@@ -1,7 +1,5 @@
 """Draws a job, its machines, their links and what happens to them."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Stores the time and the merged work of some pairs, to notice a change that affects both runs of a pair alike."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs a job on the real syncer and learners in virtual time."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ files, so training only needs to run once. The environments are reused between r
 Requires uv and micromamba.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

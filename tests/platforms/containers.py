@@ -4,8 +4,6 @@ The base image is the host's system directories, read-only, and a new virtual en
 private to the process that uses them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

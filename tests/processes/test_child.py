@@ -1,7 +1,5 @@
 """Tests for capturing the output of child processes."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for routing a learner's messages to and from the coordinator and the syncer shards."""
 
-from __future__ import annotations
-
 import pytest
 
 from hf_diloco.protocol import messages as ms

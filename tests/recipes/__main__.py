@@ -1,7 +1,5 @@
 """Compare seeded jobs with one machine. `python tests/recipes 7` repeats seed 7, and `0:200` runs 200 seeds."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import multiprocessing

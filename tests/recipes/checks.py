@@ -1,7 +1,5 @@
 """Compares a finished job with one machine. Each message begins with the kind of problem."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import Counter

@@ -1,7 +1,5 @@
 """Runs the job of one seed, and describes its outcome."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import hashlib

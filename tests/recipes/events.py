@@ -1,7 +1,5 @@
 """The events that a seed chooses from. Each function starts a job, and returns when its user has done everything."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from fault_simulation.scheduler import scheduler

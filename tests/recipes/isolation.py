@@ -1,7 +1,5 @@
 """Gives each simulated script the global state that a real process has to itself."""
 
-from __future__ import annotations
-
 import atexit
 import collections
 import contextlib

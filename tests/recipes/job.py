@@ -1,7 +1,5 @@
 """Starts the syncer and the scripts of a job as simulated processes."""
 
-from __future__ import annotations
-
 import gc
 import math
 import os

@@ -1,7 +1,5 @@
 """The usual shapes of an Accelerate loop. Only `explicit` joins the run by itself."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Any

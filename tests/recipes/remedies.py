@@ -5,8 +5,6 @@ should then train. Every remedy is followed with a Trainer, a loop with `acceler
 counts its accumulation by itself.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Two learners train a small character model on Python's reference manual. One is 
 a checkpoint. The held-out loss may be at most 2 % higher than with the scheduler.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from pydoc_data.topics import topics

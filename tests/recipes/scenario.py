@@ -1,7 +1,5 @@
 """Draws a script, its machines and an event from a seed."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A Trainer script that takes only `recipe_step` from hf-diloco."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -4,8 +4,6 @@ Each optimizer step sets a parameter of its own, its mark, in each third of the 
 parameter, so a saved model contains a step exactly if the mark is not zero.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Builds TRL's real trainers around a language model that records what it trains."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import datasets

@@ -1,7 +1,5 @@
 """A synthetic run that writes the same files as a real syncer."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a run recovers its published parameters after a disk failure and reports any lost merges."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for recovering the history of a run from its event tape."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

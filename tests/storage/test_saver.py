@@ -1,7 +1,5 @@
 """Tests for checkpoint scheduling and for handling write failures."""
 
-from __future__ import annotations
-
 import pytest
 
 pytestmark = pytest.mark.fast

@@ -1,7 +1,5 @@
 """Helpers for running benchmark scripts and parsing numbers from their output."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Helpers for starting, monitoring and killing child processes in tests."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -4,8 +4,6 @@ The process tree, sessions, descriptors and exit codes are the same as with new 
 execute Python, it raises `Execute` instead, and ``preloaded.py`` runs the command.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import inspect

@@ -1,7 +1,5 @@
 """In-process connections that can be cut, and that reorder messages."""
 
-from __future__ import annotations
-
 import random
 import threading
 

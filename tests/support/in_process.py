@@ -4,8 +4,6 @@ This module does not start background threads, so a dropped connection is only r
 ``receive``.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 

@@ -1,7 +1,5 @@
 """Minimal training scripts for many model types."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

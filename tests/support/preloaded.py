@@ -5,8 +5,6 @@ also adopts orphaned descendants, so that tests can detect leaked processes. ``c
 preloaded.py FD``.
 """
 
-from __future__ import annotations
-
 import atexit
 import builtins
 import ctypes

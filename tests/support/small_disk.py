@@ -1,7 +1,5 @@
 """A 2 MB file system for testing a full disk."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

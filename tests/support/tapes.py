@@ -1,7 +1,5 @@
 """Builds synthetic event tapes for runs that are too large to execute in a test."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Helpers for running a real syncer and real learners in threads, with injectable connection failures."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """An in-process run whose learners can be killed, and the checks for its end."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

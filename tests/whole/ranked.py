@@ -1,7 +1,5 @@
 """A multi-rank learner for in-process runs. Each rank is a thread with its own model."""
 
-from __future__ import annotations
-
 import datetime
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A run with several syncer shards inside this process."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

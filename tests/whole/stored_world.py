@@ -1,7 +1,5 @@
 """A run whose syncer is restarted with other settings, or on an empty disk."""
 
-from __future__ import annotations
-
 import shutil
 from typing import Any
 

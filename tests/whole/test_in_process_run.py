@@ -1,7 +1,5 @@
 """End-to-end tests that run the syncer and the learners in a single process."""
 
-from __future__ import annotations
-
 import threading
 import time
 import warnings

@@ -1,7 +1,5 @@
 """Tests that the ranks of a multi-rank learner stay in sync and lose no progress."""
 
-from __future__ import annotations
-
 import threading
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for resuming a crashed syncer from its run directory while the learners keep training."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that results are bitwise identical for any number of syncer shards."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from functools import partial

@@ -1,7 +1,5 @@
 """End-to-end tests of a sharded syncer, covering failures, resharding and invalid input."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 

@@ -1,7 +1,5 @@
 """Tests for the events that a real run writes to its event tape."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

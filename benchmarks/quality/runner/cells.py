@@ -1,7 +1,5 @@
 """The cells of the grid: what a fleet trains, and how close to its baseline it should end."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

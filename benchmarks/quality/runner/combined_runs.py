@@ -1,7 +1,5 @@
 """Trains learners that each add their own batch, or one process on their combined batch, as DDP does."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, islice

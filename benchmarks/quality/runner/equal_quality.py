@@ -1,7 +1,5 @@
 """Defines the speedup at equal quality, which the benchmarks of whole jobs share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Generates from a seed when the machines of a fleet are up."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass

@@ -1,14 +1,9 @@
 """Searches for the best settings of a recipe."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import TypeVar
-
-Settings = TypeVar("Settings")
 
 
-def hill_climb(
+def hill_climb[Settings](
     start: Settings, neighbors: Callable[[Settings], Iterable[Settings]], cost: Callable[[Settings], float]
 ) -> Settings:
     """Move to the cheapest neighbor until none is cheaper, so that the result never lies on the edge of the search."""

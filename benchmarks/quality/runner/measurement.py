@@ -1,7 +1,5 @@
 """Trains the fleet and the baseline of a cell."""
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Iterator

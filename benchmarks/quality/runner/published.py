@@ -1,7 +1,5 @@
 """The records of the grid that the README and the manual show."""
 
-from __future__ import annotations
-
 import statistics
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Trains a one-machine recipe on one or several machines in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial

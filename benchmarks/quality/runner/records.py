@@ -1,7 +1,5 @@
 """The results of the grid, and the JSON Lines file that stores them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, fields, is_dataclass

@@ -1,7 +1,5 @@
 """Formats the records of the grid as a table, with the worst cell first."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ A result is *stale* if its stamp differs from that of this checkout. The manual 
 measures it again before it checks a target. Comments, docstrings and formatting do not change a stamp.
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Stores the runs of speedup.py, each with the stamp of the code that produced it."""
 
-from __future__ import annotations
-
 import gc
 import json
 from dataclasses import replace

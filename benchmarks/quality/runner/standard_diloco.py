@@ -1,7 +1,5 @@
 """Standard DiLoCo (arXiv 2311.08105) as a plain loop, for the comparison of algorithms."""
 
-from __future__ import annotations
-
 import torch
 from workloads.learner import Learner
 

@@ -1,7 +1,5 @@
 """Formats Markdown tables, and writes them into the manual."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What all virtual runs of the quality benchmarks share."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Trains all weights of distilgpt2 on Python's standard library, as one machine of real_traffic.py."""
 
-from __future__ import annotations
-
 import sys
 
 import torch

@@ -1,7 +1,5 @@
 """Runs examples/pretrain_stream.py with the callback, as one machine of replacements.py."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

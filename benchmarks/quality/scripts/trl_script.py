@@ -4,8 +4,6 @@ Usage: trl_script.py METHOD BASE_MODEL OUTPUT_DIR SEED PROMPTS_PER_STEP
 The variable STEP_SECONDS sets the least duration of a step.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """The examples of a task, and their division into batches."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Models of other families and sizes. Transformers runs them, since the C code only has tiny Llamas."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator
 from typing import Any
@@ -80,4 +78,4 @@ class FamilyLearner(TorchLearner):
     @torch.no_grad()
     def held_out_loss(self) -> float:
         inputs, targets = (part.split(_EVALUATION_BATCH_SIZE) for part in self._held_out)
-        return statistics.fmean(map(self.batch_loss, inputs, targets))
+        return statistics.fmean(map(self.batch_loss, inputs, targets, strict=True))

@@ -1,7 +1,5 @@
 """Fine-tuning of models from the Hub on the definitions of a dictionary."""
 
-from __future__ import annotations
-
 import torch
 import transformers
 from torch import Tensor, nn

@@ -1,7 +1,5 @@
 """A small Llama with its optimizer and data, which trains alone or as a learner of a virtual run."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Iterator

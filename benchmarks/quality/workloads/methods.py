@@ -1,7 +1,5 @@
 """Chooses the learner of a task, and describes what it trains."""
 
-from __future__ import annotations
-
 from torch import nn
 
 from hf_diloco.algorithm.codec import digest

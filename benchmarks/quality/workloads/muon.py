@@ -1,7 +1,5 @@
 """Muon for the small models of the quality benchmarks."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

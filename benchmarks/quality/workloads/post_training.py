@@ -3,8 +3,6 @@
 They use the losses of TRL without its trainers, so that a step takes milliseconds. trl_trainers.py runs the real ones.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

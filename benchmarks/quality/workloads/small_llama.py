@@ -4,8 +4,6 @@ The model remains a Transformers model, and tests/benchmarking/test_quality_benc
 training with PyTorch's.
 """
 
-from __future__ import annotations
-
 import ctypes
 import subprocess
 import tempfile

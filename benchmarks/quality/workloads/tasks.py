@@ -1,7 +1,5 @@
 """The tasks of the quality benchmarks. Each names a model, its data and its training budget."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from workloads.text import NUM_CHARACTERS

@@ -5,8 +5,6 @@
 - "debian" mixes the dictionary with the documentation and the core of Linux (Debian's linux-source-6.1).
 """
 
-from __future__ import annotations
-
 import gzip
 import os
 import re

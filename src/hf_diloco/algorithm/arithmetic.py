@@ -1,7 +1,5 @@
 """Reference implementation of the tensor arithmetic that learners and the syncer perform for each merge."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager

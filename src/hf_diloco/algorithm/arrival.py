@@ -11,8 +11,6 @@ discarded only if it is still unmerged 4H steps after the syncer requested it.
 With `overwrite`, updates more than one version old are rejected, and in the final rounds all outdated ones.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

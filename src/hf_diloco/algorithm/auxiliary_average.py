@@ -1,7 +1,5 @@
 """Averages the buffers and frozen parameters that learners change without gradients."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -22,8 +22,6 @@ predicting it too rarely. The default rule therefore lets the second moment span
     β₂ ← β₂^(1/M)
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -68,7 +66,7 @@ def _counts(recipe_batch: float, contributors: Sequence[Contributor]) -> list[fl
     counts = [step_seconds * one.examples_per_second / one.part_size for one in contributors]
     whole_counts = [_nearest_whole(count, one) for count, one in zip(counts, contributors, strict=True)]
     whole_batch = sum(count * one.part_size for count, one in zip(whole_counts, contributors, strict=True))
-    are_nearly_whole = all(map(_is_near, counts, whole_counts))
+    are_nearly_whole = all(map(_is_near, counts, whole_counts, strict=False))
     if are_nearly_whole and math.isclose(whole_batch, recipe_batch):
         counts = whole_counts
     return [min(max(count, 1 / one.num_slices), one.num_parts) for count, one in zip(counts, contributors, strict=True)]

@@ -13,8 +13,6 @@ so that a typical gradient keeps its length. It then returns to 1, where a resta
 Adam to follow. It must not follow m, because that would hide from Adam that the gradients grow, and slow down GRPO.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 import torch

@@ -17,8 +17,6 @@ power of two is exact in fp32. Decoding therefore never rounds and is identical 
 on processors that flush denormals. The last block is zero-padded. Numbers are little-endian, as in PyTorch.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass

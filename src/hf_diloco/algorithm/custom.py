@@ -3,8 +3,6 @@
 docs/extending.md has their contract. They run on one thread, so that a replay on another machine rounds alike.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

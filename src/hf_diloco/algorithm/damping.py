@@ -3,8 +3,6 @@
 rules/default.py has the equations of damping, and protocol/syncer/damping/damper.py decides when it applies.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -11,8 +11,6 @@ limits the ratio to the range of these three. Between equal learners, one unusua
 Between others, the moment only moves toward a measured value, so errors do not compound over many replacements.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ moved that block. The learner rounds its approximation to the same grid, and rec
 the two. This takes about 6 bits.
 """
 
-from __future__ import annotations
-
 import msgspec
 import torch
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Describes the matrices that tensors hold. It does not import PyTorch, so that the protocol can use it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 

@@ -17,8 +17,6 @@ Updates are accumulated in one vector, so memory use does not grow with the numb
 affects only rounding.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial

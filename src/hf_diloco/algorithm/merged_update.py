@@ -1,7 +1,5 @@
 """The merged update of one fragment, with the stages that a merge rule can apply to it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Sequence
 from dataclasses import dataclass

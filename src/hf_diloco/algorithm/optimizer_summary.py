@@ -10,8 +10,6 @@ A vector is thus kept whole. The estimate has the same means as v, so summarizin
 moment starts at zero, which acts as a short warm-up. `gradient_scale` adapts m to the receiver's batch and clipping.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import struct

@@ -11,8 +11,6 @@ cost per parameter does not depend on the width of the layer. The norm is preser
 keeps the dominant directions longer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The outer optimizer of a fragment, which runs the merge rule and keeps its momentum between merges."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple, Protocol
 

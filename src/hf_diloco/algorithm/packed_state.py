@@ -1,7 +1,5 @@
 """Stores a nested optimizer state as named tensors, so that checkpoints need no pickle."""
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Mapping

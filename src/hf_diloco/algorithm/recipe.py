@@ -1,7 +1,5 @@
 """Builds the merge rule and the outer optimizer that the settings of a run select."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import torch

@@ -1,16 +1,12 @@
 """Keeps each BLAS call on one thread, so that its rounding does not depend on the number of threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
 MapTasks = Callable[[Callable[[Any], Any], Sequence[Any]], Iterable[Any]]  # like `map`, but may use a pool of threads
-_Task = TypeVar("_Task")
-_Result = TypeVar("_Result")
 
 
 @contextmanager
@@ -27,10 +23,12 @@ def single_thread() -> Iterator[None]:
         torch.set_num_threads(num_threads)
 
 
-def run_tasks(function: Callable[[_Task], _Result], tasks: Sequence[_Task], map_tasks: MapTasks) -> list[_Result]:
+def run_tasks[Task, Result](
+    function: Callable[[Task], Result], tasks: Sequence[Task], map_tasks: MapTasks
+) -> list[Result]:
     """Return the results of ``function`` for all tasks, each of which runs with the limit of :func:`single_thread`."""
 
-    def run(task: _Task) -> _Result:
+    def run(task: Task) -> Result:
         # MKL and OpenMP keep a limit for each thread, and a thread of the pool does not inherit the caller's.
         if torch.get_num_threads() != 1:
             torch.set_num_threads(1)

@@ -9,8 +9,6 @@ by its share of all the work that was done in the same time, whichever round it 
 Here r is a learner's tokens per second, R the sum over all working learners, and n the mean of the steps by tokens.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Protocol

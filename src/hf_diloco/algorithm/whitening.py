@@ -16,8 +16,6 @@ most of the time in large blocks. The cost per parameter is proportional to the 
 This module computes in fp32. algorithm/kernels/whitening.py has the faster version that new runs use where they can.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from functools import partial

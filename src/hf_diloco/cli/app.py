@@ -1,7 +1,5 @@
 """The commands of ``hf-diloco``."""
 
-from __future__ import annotations
-
 import importlib
 from typing import Annotated, Any
 

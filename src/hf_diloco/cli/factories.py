@@ -1,7 +1,5 @@
 """Imports the outer optimizer and the merge rules that a command's options name."""
 
-from __future__ import annotations
-
 import pkgutil
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Advice for options that users know from other launchers, or from another command of hf-diloco."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection
 

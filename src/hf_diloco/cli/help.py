@@ -1,7 +1,5 @@
 """Formats ``--help`` as plain text in sections, because Rich's tables truncate long option names at 80 columns."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Entry point and error reporting for the ``hf-diloco`` command."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -1,7 +1,5 @@
 """Command-line options shared by several commands, including an option for each `SyncerConfig` field."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import inspect

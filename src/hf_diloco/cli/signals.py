@@ -1,7 +1,5 @@
 """Turns Ctrl-C, SIGTERM and SIGHUP into stop requests."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import signal

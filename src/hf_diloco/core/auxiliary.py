@@ -5,8 +5,6 @@ parameters and the summary of the inner optimizer. Training may change it, but n
 stores it in the files `constants` and `changed`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 # The summary travels and is stored like a tensor of the model. The name of such a tensor never begins with a dot.

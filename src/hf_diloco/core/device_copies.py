@@ -1,7 +1,5 @@
 """Non-blocking copies between an accelerator and the host."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable
 

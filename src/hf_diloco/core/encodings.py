@@ -5,8 +5,6 @@ never changes, because stored runs depend on it. Messages that request or carry 
 link plans, the event tape and the status name only the format.
 """
 
-from __future__ import annotations
-
 from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
 
 _DEFAULT_ENCODINGS = {"int4": "int4-even"}

@@ -4,8 +4,6 @@ Settings refer to such a function as "module:function". They also arrive in mess
 name never imports it. A function is registered only when it is passed to `SyncerConfig` or named by a local option.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ This follows appendix C of the Decoupled DiLoCo paper: each tensor, largest firs
 In addition, very large tensors such as embeddings are split by rows, so that every outer step has similar traffic.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import json

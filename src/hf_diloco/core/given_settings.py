@@ -1,7 +1,5 @@
 """Applies the options of a resume to the stored settings, and turns a config back into options."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

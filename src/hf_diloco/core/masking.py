@@ -1,7 +1,5 @@
 """Formats the user's own commands for the terminal and for logs, without the secrets in their arguments."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Allocation of large buffers. The buffer size limits are defined here so that `hf-diloco plan` can use them."""
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import sys

@@ -3,8 +3,6 @@
 The first learner uploads the metadata with the model's files. It is stored in checkpoints but is not exported.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

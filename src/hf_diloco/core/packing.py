@@ -1,7 +1,5 @@
 """Converts between named tensors and a payload in safetensors format."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

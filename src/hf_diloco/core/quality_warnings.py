@@ -1,7 +1,5 @@
 """Warnings that several learners give a worse model than one machine, for a run that has ended or is planned."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 _MAX_NAMED_TENSORS = 3

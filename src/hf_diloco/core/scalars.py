@@ -1,18 +1,14 @@
 """Converts the NumPy and tensor scalars of a script to the Python values that messages and checkpoints can hold."""
 
-from __future__ import annotations
-
-from typing import Any, TypeVar, cast
-
-_Value = TypeVar("_Value")
+from typing import Any, cast
 
 
-def plain(value: _Value) -> _Value:
+def plain[Value](value: Value) -> Value:
     """Replace each NumPy or tensor scalar by its Python value, also inside tuples, lists and dicts.
 
     This waits for the device of a tensor, so it must not receive one from an accelerator at every step.
     """
-    return cast(_Value, _convert(value))
+    return cast(Value, _convert(value))
 
 
 def _convert(value: Any) -> Any:

@@ -1,7 +1,5 @@
 """Advice for a learner setting that does not exist, whether it is given as an argument or as a variable."""
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Sets and queues of integers, stored as half-open ranges."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterable, Iterator

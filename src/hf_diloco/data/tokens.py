@@ -1,7 +1,5 @@
 """Counts training tokens by hooking into the model's forward pass."""
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Callable, Mapping

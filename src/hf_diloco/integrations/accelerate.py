@@ -1,7 +1,5 @@
 """Decoupled DiLoCo for an Accelerate loop, as a context manager."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from types import TracebackType

@@ -1,7 +1,5 @@
 """Runs an unmodified script as one rank of a learner: ``python -m hf_diloco.integrations.runner TARGET...``."""
 
-from __future__ import annotations
-
 import os
 import sys
 from argparse import Namespace

@@ -6,8 +6,6 @@ has imported them and started its RPC fork server. The process runs the training
 A single-process learner gets one after its first failure. It is named ``hfd-standby``, and uses a few hundred MB.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

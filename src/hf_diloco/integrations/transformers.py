@@ -1,7 +1,5 @@
 """A callback that trains a ``transformers.Trainer`` with Decoupled DiLoCo."""
 
-from __future__ import annotations
-
 import logging
 import weakref
 from collections.abc import Callable

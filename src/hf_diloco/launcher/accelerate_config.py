@@ -1,7 +1,5 @@
 """Asks Accelerate what `accelerate launch` would do with a config file. Only a file makes this module import torch."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import os

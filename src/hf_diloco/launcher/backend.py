@@ -1,7 +1,5 @@
 """Interface for backends that start the learners of a `Run`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Builds the command line and the environment of each process of a run."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

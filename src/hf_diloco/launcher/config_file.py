@@ -1,7 +1,5 @@
 """Reads Accelerate config files, including the ``diloco_config`` section that Accelerate does not recognize."""
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import os
@@ -178,5 +176,5 @@ def _convert(node: yaml.Node, annotation: Any, what: str) -> Any:
         if kind is int:
             return msgspec.convert(float(text), int, strict=False)
         return os.path.expanduser(text) if kind in (str, Path) else float(text)
-    except (KeyError, ValueError, msgspec.ValidationError):
+    except KeyError, ValueError, msgspec.ValidationError:
         raise ConfigError(f"{what} must be {expected}, not {node.value!r}.") from None

@@ -1,7 +1,5 @@
 """Detects this machine's accelerators without importing torch into this process."""
 
-from __future__ import annotations
-
 import functools
 import importlib.metadata
 import os

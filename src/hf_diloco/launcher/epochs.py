@@ -1,7 +1,5 @@
 """Stores the `--epochs` value in the run directory so that resumed runs and joining learners can reuse it."""
 
-from __future__ import annotations
-
 from hf_diloco.storage.files import write_whole
 from hf_diloco.storage.run_directory import RunDirectory
 

@@ -1,7 +1,5 @@
 """Builds user-facing instructions for adding learners to a run."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import socket

@@ -1,7 +1,5 @@
 """Declares the options that the command line, `Run` and the `diloco_config` section of a config file share."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields

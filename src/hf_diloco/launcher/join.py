@@ -1,7 +1,5 @@
 """Runs a learner that joins a separately started syncer."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import os

@@ -9,8 +9,6 @@ A learner's variables come from these sources, of which the later ones take prec
 5. Options of the command, and the learner's address, id and devices.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The local backend, which runs all learners on this machine."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The outcome of a run, and its summary for the user."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The interface through which a supervisor reports to the user."""
 
-from __future__ import annotations
-
 import logging
 from typing import Protocol
 

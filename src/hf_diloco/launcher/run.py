@@ -1,7 +1,5 @@
 """The public Python API to start, watch and stop a run."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import dataclasses
 import os

@@ -1,7 +1,5 @@
 """Starts the syncer and learners of a run, monitors them, and stops them in order."""
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import datetime

@@ -1,7 +1,5 @@
 """Decides whether and when a failed learner or syncer is restarted."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import signal

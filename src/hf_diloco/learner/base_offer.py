@@ -1,7 +1,5 @@
 """Tells the syncer which initial values it can take from the files of a pre-trained model."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Describes a learner's script, model and machine, so that the syncer can compare them with those of the run."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ fragments. The :class:`~hf_diloco.protocol.learner.state.LearnerState` is guarde
 this work.
 """
 
-from __future__ import annotations
-
 import logging
 import queue
 import random

@@ -1,7 +1,5 @@
 """Learner logic for non-zero ranks, which execute the operations planned by rank 0."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

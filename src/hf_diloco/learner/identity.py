@@ -8,8 +8,6 @@ A learner holds one slot of its state directory. The slot has four files, whose 
 - ``id-*`` holds the assigned id, which a syncer that was restored from its mirror may have forgotten.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools
@@ -72,7 +70,7 @@ class _Slot(NamedTuple):
         """Return the record of this run, or None if it is missing or damaged."""
         try:
             record = msgspec.json.decode(self.path("id").read_bytes(), type=_Record)
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return None
         return record if record.run_id == run_id else None
 

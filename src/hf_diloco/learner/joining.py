@@ -1,7 +1,5 @@
 """Helpers for joining and leaving a run, including connection timeouts and the upload of the initial parameters."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping

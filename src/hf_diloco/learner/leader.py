@@ -1,7 +1,5 @@
 """Learner logic for rank 0, which communicates with the syncer between training steps."""
 
-from __future__ import annotations
-
 import json
 import logging
 import math

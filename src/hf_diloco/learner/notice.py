@@ -1,7 +1,5 @@
 """Divides the time between SIGTERM and SIGKILL among the current step, the unmerged updates and the checkpoint."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hf_diloco.config import DiLoCoPlugin

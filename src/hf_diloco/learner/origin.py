@@ -1,7 +1,5 @@
 """Finds out whether the initial weights of a run are untrained, which decides whether its merges are whitened."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from hf_diloco.core.fragments import Fragment

@@ -3,8 +3,6 @@
 See protocol/syncer/ending/possible_end.py.
 """
 
-from __future__ import annotations
-
 import math
 
 from hf_diloco import timebase as time

@@ -1,7 +1,5 @@
 """Detect preemption, so that the learner can send its remaining progress, disconnect and save a checkpoint."""
 
-from __future__ import annotations
-
 import atexit
 import importlib.metadata
 import logging

@@ -4,8 +4,6 @@ Ranks are numbered from 0 in every learner, so ``seed + rank``, ``set_seed(devic
 seeds are the same across learners. Without reseeding, all would use the same dropout masks, augmentations and samples.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import Iterable

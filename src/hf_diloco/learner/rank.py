@@ -1,7 +1,5 @@
 """Base class with the logic shared by all ranks of a learner."""
 
-from __future__ import annotations
-
 import json
 import logging
 import math

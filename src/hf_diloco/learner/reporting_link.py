@@ -5,8 +5,6 @@ often the best one, so the connection stays open for it. The learner takes no fu
 The connection also stays open for what the last callbacks write into the model.
 """
 
-from __future__ import annotations
-
 import logging
 import weakref
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Writes and reads the entry of a checkpoint that describes its unmerged steps. See ``protocol.saved_work``."""
 
-from __future__ import annotations
-
 import logging
 
 import msgspec

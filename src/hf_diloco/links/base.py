@@ -9,8 +9,6 @@ is delivered at most once, and only on the connection it was sent on. The networ
 ``tests/support/in_process.py`` pass the same contract tests.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Queue of pending link events."""
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

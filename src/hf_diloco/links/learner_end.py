@@ -1,7 +1,5 @@
 """Learner-side connection to the syncer, with transport selection and automatic reconnection."""
 
-from __future__ import annotations
-
 import logging
 import os
 import random

@@ -1,12 +1,9 @@
 """Checks that a run's transport can transfer a payload on this machine."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import TypeVar
 
 import torch
 
@@ -18,8 +15,6 @@ from hf_diloco.links.syncer_end import NetworkSyncerLinks
 from hf_diloco.protocol.messages import Notice
 
 _TIMEOUT_SECONDS = 120.0  # includes importing torch from a slow disk
-
-Event = TypeVar("Event", LinkUp, LinkDown, Received)
 
 
 @contextmanager
@@ -36,7 +31,9 @@ def connected_pair() -> Iterator[tuple[NetworkSyncerLinks, NetworkLearnerLink]]:
             yield syncer, learner
 
 
-def wait_for(end: NetworkSyncerLinks | NetworkLearnerLink, kind: type[Event]) -> Event:
+def wait_for[Event: (LinkUp, LinkDown, Received)](
+    end: NetworkSyncerLinks | NetworkLearnerLink, kind: type[Event]
+) -> Event:
     """Wait for the next event of type `kind`. Raise `UnsupportedError` on a disconnect or timeout."""
     deadline = time.monotonic() + _TIMEOUT_SECONDS
     while event := end.receive(max(deadline - time.monotonic(), 0.0)):

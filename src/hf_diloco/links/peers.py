@@ -1,7 +1,5 @@
 """Syncer-side registry of connected learners and shards, shared by both transports."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import secrets

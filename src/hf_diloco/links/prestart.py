@@ -1,7 +1,5 @@
 """Starts a learner's helper processes early, so that they import torch while the training script does."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 

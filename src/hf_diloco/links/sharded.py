@@ -1,7 +1,5 @@
 """Combines a learner's connections to the coordinator and the syncer shards into a single link."""
 
-from __future__ import annotations
-
 import logging
 import queue
 import threading

@@ -1,7 +1,5 @@
 """The syncer's side of the connections to the learners. The RPC and direct transports share a single port."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

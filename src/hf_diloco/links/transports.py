@@ -114,7 +114,7 @@ def require_rpc() -> None:
         import torch.distributed.rpc
 
         is_available = torch.distributed.rpc.is_available()
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         is_available = False
     if not is_available:
         raise UnsupportedError(f"torch {torch.__version__} has no torch.distributed.rpc.")

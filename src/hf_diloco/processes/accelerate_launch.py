@@ -4,8 +4,6 @@ Since Accelerate 1.16, that launcher kills the script 5 s after SIGTERM, which i
 hides the script's exit code. Several ranks are still started by ``torchrun``, which waits for them.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

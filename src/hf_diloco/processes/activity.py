@@ -4,8 +4,6 @@ Reading a checkpoint, compiling a model or uploading it can take any amount of t
 All of them use the CPU or move data, however, which can be measured from outside without changing the code.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os

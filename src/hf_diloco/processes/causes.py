@@ -4,8 +4,6 @@ In the log, the tracebacks of eight ranks are interleaved, and seven of them onl
 disk is full, the log has none of them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import os

@@ -1,7 +1,5 @@
 """Starts, restarts and stops a local command and all its subprocesses."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -7,8 +7,6 @@ to the log, so that ``print`` cannot fail on a full disk. It kills a learner tha
 library and uses 10 MB of memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import enum

@@ -1,7 +1,5 @@
 """Reports that the training thread is making progress, also during a long evaluation or compilation."""
 
-from __future__ import annotations
-
 import ctypes
 import faulthandler
 import os

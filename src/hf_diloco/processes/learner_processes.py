@@ -1,7 +1,5 @@
 """Decides which processes of a guarded command receive SIGTERM, and derives one exit code from theirs."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -5,8 +5,6 @@ JSON lines to the file named by ``HF_DILOCO_LIFECYCLE_FILE``. If the variable is
 heartbeat only updates the modification time of the file, so that the file does not grow with the length of a run.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import enum

@@ -1,7 +1,5 @@
 """Creates anonymous in-memory files. The Python builds of conda-forge and older uv lack ``os.memfd_create``."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 

@@ -1,7 +1,5 @@
 """Extracts the cause of a failure from the log of a process."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass

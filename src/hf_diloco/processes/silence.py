@@ -4,8 +4,6 @@ A syncer that is blocked, for example by a full disk, cannot report that itself.
 therefore judge the status file by its age.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

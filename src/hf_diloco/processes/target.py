@@ -1,7 +1,5 @@
 """The program that a learner runs: a script, a module or a command."""
 
-from __future__ import annotations
-
 import importlib.machinery
 import importlib.metadata
 import importlib.util

@@ -1,7 +1,5 @@
 """Shows a learner's notices. They are not log records, because most scripts hide those below a warning."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 

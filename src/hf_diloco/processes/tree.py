@@ -3,8 +3,6 @@
 psutil's ``children`` loses a trainer whose wrapper exits during the call, which is likely just after a SIGTERM.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Detects a hung learner from its guard process, which keeps running whatever blocks the learner's interpreter."""
 
-from __future__ import annotations
-
 import time
 
 from hf_diloco.processes import lifecycle, tree

@@ -5,8 +5,6 @@ restore from the mirror, and in a branch. The syncer stores the forks in every c
 learner. A learner stores only a *run key* in its checkpoints, which has the form ``RUN_ID/ROLLBACK/LENGTH``.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Literal, NamedTuple
 

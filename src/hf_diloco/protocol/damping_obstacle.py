@@ -1,11 +1,9 @@
 """Why a run whose updates are large enough for damping cannot damp them."""
 
-from __future__ import annotations
-
-from enum import Enum
+from enum import StrEnum
 
 
-class DampingObstacle(str, Enum):
+class DampingObstacle(StrEnum):
     """What prevents damping. Its value appears in checkpoints, on the event tape and in the status."""
 
     BUSY_SYNCER = "busy_syncer"

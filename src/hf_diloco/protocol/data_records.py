@@ -3,8 +3,6 @@
 Tapes store these records by the order of their fields, so new fields go last. Stored names say "shard" for a file.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import math

@@ -1,11 +1,9 @@
 """Why trained steps never reach the global model. The code that discards them records the reason."""
 
-from __future__ import annotations
-
-from enum import Enum
+from enum import StrEnum
 
 
-class DiscardReason(str, Enum):
+class DiscardReason(StrEnum):
     """A reason for lost work. Its value appears in checkpoints, on the event tape and in the status."""
 
     FAULT = "fault"

@@ -3,8 +3,6 @@
 The amount of a length can change when the run resumes, but its unit cannot.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping

@@ -8,8 +8,6 @@ Probes measure both directions before the first fragment is sent. A learner's sm
 payload. If they keep overtaking that payload, the estimate of the upload falls without waiting for it to arrive.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

@@ -1,7 +1,5 @@
 """JSON serialization of messages. Every field is validated, because any client with the auth token can send them."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import typing

@@ -4,8 +4,6 @@ By default, the grace window is limited to about 2H steps. A fixed limit must st
 that merge one by one learn much more slowly.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

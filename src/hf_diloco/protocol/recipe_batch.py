@@ -1,7 +1,5 @@
 """The batch of a recipe, which converts the examples that the learners count into the recipe's steps."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from hf_diloco.protocol.schedule import StepSpec

@@ -9,8 +9,6 @@ With several ranks or on an accelerator, a step is counted one boundary late. Th
 merged without being counted, and its examples are trained again.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

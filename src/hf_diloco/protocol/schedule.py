@@ -6,8 +6,6 @@ and replaces it whenever it is outdated. Runs store both by the order of their f
 After a rollback, a branch or a change of length, the first learner to start sets the schedule again.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -13,8 +13,6 @@ so either side can safely fail at any point::
     UpdateArrived -> AddUpdate ... Merge -> Merged (journal synced) -> (tape synced) Commit, Publish
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

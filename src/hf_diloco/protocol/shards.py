@@ -5,8 +5,6 @@ guarantee when a learner is connected to several shards. Each connection to the 
 learner attaches its shard connections to that session, and both sides drop messages from other sessions.
 """
 
-from __future__ import annotations
-
 from hf_diloco.core.settings import MAX_SYNCER_SHARDS
 from hf_diloco.protocol import messages as ms
 

@@ -1,7 +1,5 @@
 """Converts global steps, which order merges and checkpoints, into the recipe's steps, which people read and type."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import NamedTuple
 

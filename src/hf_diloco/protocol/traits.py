@@ -3,8 +3,6 @@
 Checkpoints store these records by the order of their fields, so new fields go last.
 """
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 TraitKind = Literal[

@@ -1,18 +1,16 @@
 """The reasons for which a run waits, and what the user can do about each. protocol/syncer/waits.py has the rules."""
 
-from __future__ import annotations
-
 import math
 import shlex
 from collections.abc import Collection, Sequence
 from datetime import timedelta
-from enum import Enum
+from enum import StrEnum
 from typing import NamedTuple
 
 _MAX_NAMES = 8
 
 
-class WaitReason(str, Enum):
+class WaitReason(StrEnum):
     """Why a run does not move on to its next phase. The values are stored in the status and on the tape."""
 
     START = "start"

@@ -1,7 +1,5 @@
 """Stores the changes of the auxiliary state in the journal, between two checkpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 

@@ -9,8 +9,6 @@ Each checkpoint is a directory with a name such as ``step-00000123`` and the fol
     checkpoint.json                outer step, metadata, and the size and SHA-256 of each file (written last)
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging
@@ -213,7 +211,7 @@ def _recency(path: Path) -> tuple[int, int]:
     step = int(path.name.removeprefix("step-"))
     try:
         return msgspec.convert(read_meta(path)["facts"]["ancestry"], Ancestry).first_incarnation, step
-    except (DiLoCoError, KeyError, TypeError, msgspec.ValidationError):
+    except DiLoCoError, KeyError, TypeError, msgspec.ValidationError:
         return 0, step  # It has no ancestry, or damage that loading it reports.
 
 

@@ -4,8 +4,6 @@ Every merge is in the journal, so a checkpoint only shortens a recovery and free
 time in proportion to the journal, which therefore sets the interval of a large model.
 """
 
-from __future__ import annotations
-
 from hf_diloco.core.settings import SyncerConfig
 
 # After writing a checkpoint, the syncer pauses this many times as long, so that checkpoints take a tenth of the time.

@@ -3,8 +3,6 @@
 Nothing else deletes from that directory, so they stay whatever their age, and however full the disk is.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection
 from pathlib import Path

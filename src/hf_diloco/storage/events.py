@@ -3,8 +3,6 @@
 Readers ignore unknown event types and keys. A new field needs a default, or a step in ``migrations/events.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Writes and copies files and directories so that a crash never leaves a partial result."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

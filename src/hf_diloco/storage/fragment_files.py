@@ -1,7 +1,5 @@
 """Reads and writes per-fragment checkpoint files. All syncer shards use the same format."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -10,8 +10,6 @@ catch up from the journal, so older files are kept for as long as that is cheape
 The journal restores neither the outer momentum nor the rounding error of the last download.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

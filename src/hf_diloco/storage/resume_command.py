@@ -1,7 +1,5 @@
 """Stores the command that resumes a run, and derives from it the commands that extend the run or roll it back."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

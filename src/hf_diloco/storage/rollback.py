@@ -1,7 +1,5 @@
 """Manages the checkpoints that are kept for rollback."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import shlex
@@ -74,7 +72,7 @@ def has_all_fragments(path: Path) -> bool:
     """Return whether a checkpoint is readable and has the fragments of all syncer shards."""
     try:
         return is_complete(path, read_meta(path))
-    except (DiLoCoError, KeyError):  # damaged
+    except DiLoCoError, KeyError:  # damaged
         return False
 
 

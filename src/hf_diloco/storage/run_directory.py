@@ -1,7 +1,5 @@
 """Manages a run directory: event tape, checkpoints, auth token, certificate and model."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json
@@ -386,14 +384,14 @@ class RunDirectory:
         """Return the address that the last syncer listened on, if any."""
         try:
             return self.address.read_text(encoding="utf-8").strip() or None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def read_possible_learners(self) -> int | None:
         """Return how many learners can still join before the start, if some have exited permanently."""
         try:
             return int(self.possible_learners.read_text(encoding="utf-8"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def load_status(self) -> status_file.Status:
@@ -404,7 +402,7 @@ class RunDirectory:
         """Return the latest status as a dict, which is empty if the status file cannot be read."""
         try:
             return status_file.load_status(self.status)
-        except (OSError, TypeError, ValueError):
+        except OSError, TypeError, ValueError:
             return {}
 
 

@@ -3,8 +3,6 @@
 ``storage/migrations/`` converts the records of a run while they are loaded.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

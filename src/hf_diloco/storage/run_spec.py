@@ -1,7 +1,5 @@
 """The settings and model layout of a run."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Records about a run's training that its checkpoints store. The report reads them without importing PyTorch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Saves and loads the checkpoints of a run, and reads the events that were recorded after a checkpoint."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import time

@@ -1,7 +1,5 @@
 """Writes the coordinator's checkpoints in a background thread."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -4,8 +4,6 @@
 deletes any. No disk space is reserved for them, so they are the first to go when the disk fills up.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import shutil
@@ -43,7 +41,7 @@ def read_spikes(directory: RunDirectory) -> list[SpikeRecord]:
     try:
         stored = migrate_spikes(msgspec.json.decode(directory.spike.read_bytes()))
         return msgspec.convert(stored, list[SpikeRecord], str_keys=True)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return []
 
 

@@ -393,7 +393,7 @@ def learners_that_ended_here(path: Path) -> set[int]:
     """Return the learners that last ran on this machine, and had disconnected when the status file was written."""
     try:
         status = as_status(read_json(path))
-    except (OSError, ValueError, DiLoCoError):
+    except OSError, ValueError, DiLoCoError:
         return set()
     return {row.learner_id for row in status.learners if row.host_name == os.uname().nodename and not row.is_connected}
 
@@ -401,7 +401,7 @@ def learners_that_ended_here(path: Path) -> set[int]:
 def _is_running(pid: int) -> bool:
     try:
         os.kill(pid, 0)
-    except (ProcessLookupError, OverflowError):
+    except ProcessLookupError, OverflowError:
         return False
     except PermissionError:  # it belongs to another user
         pass

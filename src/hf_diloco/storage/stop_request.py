@@ -1,7 +1,5 @@
 """The file with which ``hf-diloco stop`` asks the syncer to stop. Unlike a message, no learner can send it."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from pathlib import Path
@@ -23,7 +21,7 @@ class StopRequest:
         """Return the seconds, or None if there is no valid request."""
         try:
             seconds = float(self._path.read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return seconds if math.isfinite(seconds) else None
 

@@ -1,7 +1,5 @@
 """What a run stores of its first learner. The ``Hello`` message itself is never stored, so it can change freely."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field, fields
 

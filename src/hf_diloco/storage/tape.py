@@ -1,7 +1,5 @@
 """Reads and writes the event tape, a JSON Lines log of the events that are defined in :mod:`.events`."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import json
@@ -236,7 +234,7 @@ def follow_tape(path: Path, first_byte: int = 0) -> Iterator[tuple[int, Line]]:
 def _parse_line(written: bytes, path: Path, first_byte: int) -> Line:
     try:
         line = dict(json.loads(written))  # not msgspec.json: a setting may be Infinity
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise DiLoCoError(
             f"{path} is damaged or is not an event tape. Restore it from a backup. Found at byte {first_byte:,}: "
             f"{written[:80].decode(errors='replace').strip()}"

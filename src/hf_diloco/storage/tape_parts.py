@@ -5,8 +5,6 @@ compressed and never changes again. Offsets count the uncompressed bytes since t
 stay valid when parts are deleted. Every file but the first starts with a header line that holds its offset.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import io

@@ -1,7 +1,5 @@
 """Keeps what the coordinator sends for one connection of a learner from reaching its next one."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from torch import Tensor

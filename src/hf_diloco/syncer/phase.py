@@ -1,7 +1,5 @@
 """The phases of a syncer process."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 

@@ -1,7 +1,5 @@
 """Receives the coordinator's network events and separates learner events from shard events."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace

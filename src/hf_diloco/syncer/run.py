@@ -1,7 +1,5 @@
 """Coordinates a run by passing messages to the ``Rounds`` state machine and executing the actions it returns."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import logging

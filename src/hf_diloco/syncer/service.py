@@ -1,7 +1,5 @@
 """The syncer's event loop, which accepts learners and drives a :class:`~hf_diloco.syncer.run.RunCoordinator`."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -4,8 +4,6 @@ A learner that is offline during the stop keeps training. The resumed run contin
 learner's.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 

@@ -1,7 +1,5 @@
 """Tests that compare the compiled kernels with the PyTorch implementation and fuzz them for memory errors."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 

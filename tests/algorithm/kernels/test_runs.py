@@ -1,7 +1,5 @@
 """Tests for using the compiled kernels in complete runs and in child processes."""
 
-from __future__ import annotations
-
 import copy
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for kernel selection, thread counts and the thread pool."""
 
-from __future__ import annotations
-
 import functools
 import threading
 

@@ -1,7 +1,5 @@
 """Multi-process tests of training on data with a bad example or a corrupt file."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests for a learner on a Linux virtual network (veth, nftables, tbf) with a firewall, partitions and rate limits."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

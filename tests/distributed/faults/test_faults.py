@@ -1,7 +1,5 @@
 """Tests that training continues when learners are suspended, hang or are killed, and that they can rejoin."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import signal

@@ -3,8 +3,6 @@
 The learner must send its remaining updates, leave the run, save a checkpoint and exit with code 0 without leaks.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

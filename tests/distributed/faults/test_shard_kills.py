@@ -1,7 +1,5 @@
 """Tests that a run with a sharded syncer recovers when a shard, the coordinator or all processes are killed."""
 
-from __future__ import annotations
-
 import signal
 import sys
 

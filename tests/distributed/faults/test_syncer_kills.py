@@ -1,7 +1,5 @@
 """Tests that learners keep training while the syncer is killed at random times and resumed from its run directory."""
 
-from __future__ import annotations
-
 import copy
 import json
 import random

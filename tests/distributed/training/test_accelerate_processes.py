@@ -1,7 +1,5 @@
 """Tests that run Accelerate training loops as learners in separate processes."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Multi-process tests of data distribution, verified against the batches that the models received."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections import Counter

@@ -3,8 +3,6 @@
 These tests cover one full model and one adapter. Other architectures are tested in-process in test_kinds_of_models.py.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

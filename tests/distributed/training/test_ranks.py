@@ -1,7 +1,5 @@
 """Tests for multi-rank Trainers: parameter consistency, and preemption or failure of a single rank."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a single learner over a real connection matches plain training and ends with the syncer's parameters."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Counts the seeds to which each conditional check applies, so that no check can silently stop applying."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 from fault_simulation.scheduler import scheduler

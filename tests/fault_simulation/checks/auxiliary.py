@@ -1,7 +1,5 @@
 """Checks that neither the saved model nor a new process holds a buffer that a rejected or undone step has shaped."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from fault_simulation.checks.applicability import Check, applies

@@ -1,7 +1,5 @@
 """Records the best models that a run's status has named, and checks that no later status takes one back."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Compares the causes that a run gives for lost work with what has happened in the simulation."""
 
-from __future__ import annotations
-
 from fault_simulation.checks.marks import expect
 from fault_simulation.network import network
 from fault_simulation.scenario import BATCH_SIZE

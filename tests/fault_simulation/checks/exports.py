@@ -1,7 +1,5 @@
 """Follows the export commands of a run's summary, and compares the models with the evaluated ones."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

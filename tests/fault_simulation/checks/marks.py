@@ -1,7 +1,5 @@
 """Compares what a finished run reports with the marks in its model. Each message begins with the kind of problem."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from functools import reduce

@@ -1,7 +1,5 @@
 """Checks that a mirror which has reported success restores its run, and that it harms nothing else."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Checks the loss of the model that a run has saved, at its end or after a stop, and its best models."""
 
-from __future__ import annotations
-
 import math
 import statistics
 

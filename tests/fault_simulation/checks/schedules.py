@@ -1,7 +1,5 @@
 """Checks that all learners have followed one schedule, whatever their checkpoints have restored."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 

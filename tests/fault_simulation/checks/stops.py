@@ -1,7 +1,5 @@
 """Checks the run directory after `hf-diloco stop` has ended without an error."""
 
-from __future__ import annotations
-
 from fault_simulation.checks.marks import expect
 from fault_simulation.world import Run
 from hf_diloco.storage.saved_run import latest_run

@@ -528,12 +528,12 @@ def test_gan_with_shared_optimizer_is_supported(start):
             optimizer.step()
             optimizer.zero_grad()
             updates += 1
-            assert all(map(torch.equal, kept, other.parameters()))
+            assert all(map(torch.equal, kept, other.parameters(), strict=True))
             should_continue = diloco.step()
     assert updates == 12
     assert run.has_ended()
     assert run.account()["tokens_merged"] == 12 * 8
-    assert not any(map(torch.equal, before, model.parameters()))
+    assert not any(map(torch.equal, before, model.parameters(), strict=True))
     assert all(torch.equal(value, run.model()[name]) for name, value in model.named_parameters())
 
 

@@ -1,7 +1,5 @@
 """Tests for the standby process, which imports torch and Transformers in advance to restart a learner quickly."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a fragment owner only reports merges once they are on disk, and only checkpoints committed merges."""
 
-from __future__ import annotations
-
 import errno
 import threading
 

@@ -1,7 +1,5 @@
 """Tests for reporting which resource delays merges."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for generating fault schedules and selecting fault kinds."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests that faults are injected into the right processes and reverted afterwards."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

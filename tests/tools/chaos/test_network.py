@@ -1,7 +1,5 @@
 """Tests for the effect of each network fault on a relayed connection."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

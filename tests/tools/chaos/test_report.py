@@ -1,7 +1,5 @@
 """Tests for the chaos report, using event tapes that are short enough to check by hand."""
 
-from __future__ import annotations
-
 import copy
 import io
 import json

@@ -1,7 +1,5 @@
 """Tests that compare the estimates of `hf-diloco plan` with the protocol, a real syncer and the paper."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for replaying a run in which one learner is killed and another joins late."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from functools import partial

@@ -74,7 +74,7 @@ def test_runs_are_deterministic():
         virtual.run()
     assert runs[0].now == runs[1].now
     assert runs[0].participants == runs[1].participants
-    assert all(map(torch.equal, runs[0].state.published, runs[1].state.published))
+    assert all(map(torch.equal, runs[0].state.published, runs[1].state.published, strict=True))
 
 
 def test_killed_learner_rejoins_while_training_continues():

@@ -1,7 +1,5 @@
 """Tests that a run has the current buffers and frozen parameters at every moment, and that `export` has its merges."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from functools import partial

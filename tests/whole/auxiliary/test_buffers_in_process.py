@@ -1,7 +1,5 @@
 """Tests for buffers that change during training, such as running statistics."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

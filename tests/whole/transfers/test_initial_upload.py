@@ -1,7 +1,5 @@
 """Tests for the upload of a new run's initial values."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from in_process_world import World, make_model, train

@@ -14,8 +14,6 @@ Processes with and without the kernels can take part in one run. The syncer's re
 tape records which implementation it used.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import os

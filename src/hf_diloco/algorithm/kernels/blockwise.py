@@ -5,8 +5,6 @@ their tasks from Python would make threads wait for the GIL. Instead, each threa
 selects its next task by incrementing a shared counter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

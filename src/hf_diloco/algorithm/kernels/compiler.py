@@ -12,8 +12,6 @@ Numba gives identical results, but has no vector types. Its merges are slower, a
 far longer to compile them. ``benchmarks/syncer/merge_rate.py --against 67ece8f`` runs an implementation with Numba.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import itertools

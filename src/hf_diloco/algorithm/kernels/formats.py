@@ -1,7 +1,5 @@
 """Kernel code for encoding and decoding one block of 128 values. Results match ``algorithm.codec`` bitwise."""
 
-from __future__ import annotations
-
 import functools
 
 import torch

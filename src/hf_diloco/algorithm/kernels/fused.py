@@ -4,12 +4,10 @@ The split depends only on the fragment, and partial sums are added in a fixed or
 number of threads.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Container, Iterator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -37,7 +35,6 @@ from hf_diloco.errors import MessageError
 _TASK_VALUES = 1 << 20
 _ROW_TASK_BLOCKS = 1024
 _MIN_TASK_BLOCKS = 8  # blocks of a matrix per task; a tall matrix is then read in runs of 1 KB
-_Result = TypeVar("_Result")
 
 
 class _Span(NamedTuple):
@@ -247,9 +244,9 @@ class FusedArithmetic(Arithmetic):
         for _ in self._map(run, num_values, operands, span_values):
             pass
 
-    def _map(
-        self, run: Callable[..., _Result], num_values: int, operands: Sequence[_Operand | None], span_values: int = 0
-    ) -> Iterator[_Result]:
+    def _map[Result](
+        self, run: Callable[..., Result], num_values: int, operands: Sequence[_Operand | None], span_values: int = 0
+    ) -> Iterator[Result]:
         """Split the operands into ranges and call ``run`` on them in parallel. A partial last block is zero-padded."""
         num_whole = num_values - num_values % BLOCK_VALUES
         step = span_values or _TASK_VALUES

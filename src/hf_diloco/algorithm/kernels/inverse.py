@@ -11,8 +11,6 @@ The part that is not yet swept must stay positive definite, so it is computed in
 which change the inverse about as much as quantizing it afterwards does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

@@ -5,8 +5,6 @@ block. A block is 32 rows of a "wide" matrix or 32 columns of a "tall" matrix, a
 tile is first copied to a contiguous buffer, because with typical strides its rows would map to the same cache sets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from hf_diloco.algorithm.kernels.compiler import F32, Array, Builder, Kernel, Value, Variable

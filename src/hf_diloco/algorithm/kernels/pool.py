@@ -1,19 +1,13 @@
 """A thread pool in which the calling thread also runs tasks."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
-from typing import TypeVar
 
 from hf_diloco.systems import after_fork
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 
 class Pool:
@@ -28,7 +22,7 @@ class Pool:
         self._forget_threads()
         after_fork(self._forget_threads)
 
-    def map(self, function: Callable[[Item], Result], items: Sequence[Item]) -> Iterator[Result]:
+    def map[Item, Result](self, function: Callable[[Item], Result], items: Sequence[Item]) -> Iterator[Result]:
         """Apply ``function`` in parallel and yield the results in order. Closing the iterator cancels pending tasks."""
         num_helpers = self._start_threads(min(self.num_threads, len(items)) - 1)
         if num_helpers < 1:

@@ -10,8 +10,6 @@ removes that offset from its sums, modulo 2¹⁶.
 `torch._int_mm` is no alternative: it is private, and 30 times slower than fp32 on a CPU without VNNI.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -10,8 +10,6 @@ before the second product, so that a long row does not round the short ones to z
 The division into tasks depends only on the shapes, so the result does not depend on the number of threads.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from functools import partial

@@ -9,8 +9,6 @@
 what a rule declares.
 """
 
-from __future__ import annotations
-
 from hf_diloco.algorithm.rules import default, nesterov
 from hf_diloco.algorithm.rules.base import Rule
 from hf_diloco.core.factories import is_factory_name

@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco branch`` command."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco chaos`` command."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Sequence

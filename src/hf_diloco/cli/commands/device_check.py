@@ -1,7 +1,5 @@
 """Accelerator checks for ``hf-diloco doctor``, which read and update a test fragment on each device."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 

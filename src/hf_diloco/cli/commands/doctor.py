@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco doctor`` command."""
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco evict`` command."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

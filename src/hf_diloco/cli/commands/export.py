@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco export`` command."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Annotated

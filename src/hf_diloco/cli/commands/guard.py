@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco guard`` command."""
 
-from __future__ import annotations
-
 import shutil
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco launch`` command."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco plan`` command."""
 
-from __future__ import annotations
-
 import math
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """Formats the commands and the warnings that follow the estimates of ``hf-diloco plan``."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Formats the estimates of ``hf-diloco plan`` as the rows of a table."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterator

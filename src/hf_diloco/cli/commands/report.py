@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco report`` command."""
 
-from __future__ import annotations
-
 import heapq
 import importlib.util
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco reset`` command."""
 
-from __future__ import annotations
-
 import enum
 from pathlib import Path
 from typing import Annotated
@@ -14,7 +12,7 @@ from hf_diloco.storage.mirror.ownership import declare_moved
 from hf_diloco.storage.run_directory import RunDirectory
 
 
-class _Record(str, enum.Enum):
+class _Record(enum.StrEnum):
     TOKEN = "token"
     LAST_ROLLBACK = "last-rollback"
     MIRROR_OWNER = "mirror-owner"

@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco shard`` command."""
 
-from __future__ import annotations
-
 import logging
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco simulate`` command."""
 
-from __future__ import annotations
-
 import csv
 import importlib.util
 import itertools
@@ -153,7 +151,7 @@ def _parse(name: str, text: str) -> Any:
             number = float(text)  # accepts 2.4e6 for an integer
             return int(number) if number == int(number) else number / 0
         return float(text) if kind is float else tuple(map(float, text.split(":")))
-    except (ArithmeticError, KeyError, ValueError):
+    except ArithmeticError, KeyError, ValueError:
         wanted = {bool: "true or false", int: "a whole number", float: "a number"}.get(kind, "numbers, as in 1:1.2")
         raise ConfigError(f"--{name.replace('_', '-')} must be {wanted}, not {text!r}.") from None
 

@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco status`` command."""
 
-from __future__ import annotations
-
 import os
 from typing import Annotated
 

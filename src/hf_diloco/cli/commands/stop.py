@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco stop`` command."""
 
-from __future__ import annotations
-
 import math
 import time
 from pathlib import Path

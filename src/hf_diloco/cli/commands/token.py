@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco token`` command."""
 
-from __future__ import annotations
-
 import enum
 import shlex
 from pathlib import Path
@@ -14,7 +12,7 @@ from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.links.port.syncer_secret import FILE_VARIABLE, SyncerSecret
 
 
-class _Action(str, enum.Enum):
+class _Action(enum.StrEnum):
     CREATE = "create"
 
 

@@ -7,8 +7,6 @@ several ranks. One that fails in the training step costs three crashes, or more 
 reasons. One that makes the parameters NaN or infinite costs three resets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from hf_diloco.core.spans import SpanQueue, Spans, SpanSet

@@ -6,8 +6,6 @@ to, so the new run may have other files and sources. It is long and rarely chang
 The new run needs the same seed, and repeats the data of about two merge intervals.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Annotated
 

@@ -4,8 +4,6 @@ Each component of a mixture has its own range of positions, divided into *slots*
 in one epoch. Slots are numbered in reading order, so the finished ones form a single range however many there are.
 """
 
-from __future__ import annotations
-
 import hashlib
 from array import array
 from bisect import bisect_right

@@ -4,8 +4,6 @@ With packing, an example is one packed row. If the batches vary in size, or a st
 counted. If learners find different examples at the same position, the status says that coverage is unknown.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

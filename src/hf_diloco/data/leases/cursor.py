@@ -4,8 +4,6 @@ A learner that loses its connection keeps training, first on its leases and then
 advance. When it returns, it skips the data that the others have taken.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ A fingerprint cannot tell other examples from the same examples in another form,
 user's word replaces only the comparison of the content. Positions must still mean the same on every learner.
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import NamedTuple
 

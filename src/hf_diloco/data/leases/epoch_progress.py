@@ -1,7 +1,5 @@
 """Combines the progress through several datasets into the progress of a run by epochs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@ all ranks of its learner wait. If that takes long and little of the epoch is lef
 the remaining files are finished by their present readers. No reader gets more than one epoch ahead in this way.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import Counter

@@ -1,7 +1,5 @@
 """The position map of a stream whose files can be read independently."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace

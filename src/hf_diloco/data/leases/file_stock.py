@@ -1,7 +1,5 @@
 """Tracks the windows of files that each reader of a learner holds, and asks for more before they run out."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

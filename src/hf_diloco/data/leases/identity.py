@@ -1,7 +1,5 @@
 """Decides whether two learners have the same dataset, and says where their datasets differ."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

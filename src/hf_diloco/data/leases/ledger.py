@@ -6,8 +6,6 @@ learner process, and it is reassigned if that process fails or discards the step
 depends on the number of learners, failures and files, not on the number of examples.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace

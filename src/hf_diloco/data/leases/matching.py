@@ -8,8 +8,6 @@ mount the corpus in different places. A remote file is recognized by its URL. Lo
 therefore count as different datasets.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

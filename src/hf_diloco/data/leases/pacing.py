@@ -1,7 +1,5 @@
 """Keeps a slow machine from holding the last examples of a run by epochs, for which the others would have to wait."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Position maps, which hold everything that the ledger needs to know about one kind of dataset."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -11,8 +11,6 @@ Data leaves the quarantine when it is trained. A learner is healthy if it has tr
 failure, so a script that fails on every batch only collects suspects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -7,8 +7,6 @@ If both limits are set, the run stops when either is exceeded. Bad rows that hav
 the fraction, but still count toward `max_quarantined`.
 """
 
-from __future__ import annotations
-
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.spans import positions_of, size_of
 from hf_diloco.data.leases.catalog import span_of

@@ -8,8 +8,6 @@ With a large `gradient_accumulation_steps`, up to a quarter of the step is skipp
 the same examples in other epochs; see data/readers/bad_examples.py.
 """
 
-from __future__ import annotations
-
 from hf_diloco.core.spans import Spans, SpanSet
 from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.data.leases.state import DatasetState

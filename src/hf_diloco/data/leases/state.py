@@ -1,7 +1,5 @@
 """The state of data distribution that is saved in checkpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The leases that a learner has received and not yet given to its dataloader."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from typing import NamedTuple

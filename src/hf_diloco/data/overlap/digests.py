@@ -1,7 +1,5 @@
 """Hashes the examples that reach a model, without waiting for its device."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple

@@ -6,8 +6,6 @@ read the same data, each of them gets one copy. We therefore compare the number 
 with the number that a random division would give.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """A sample of the examples that a run has trained on, whose size does not grow with the run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

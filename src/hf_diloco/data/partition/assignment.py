@@ -5,8 +5,6 @@ size and representative even if the data is sorted. The assignment is rotated by
 on periodic data. The hash is implemented here so that the result does not depend on the NumPy version of a learner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Static sharding of a training set across learners."""
 
-from __future__ import annotations
-
 import hashlib
 from array import array
 from collections.abc import Mapping

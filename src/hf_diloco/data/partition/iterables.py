@@ -4,8 +4,6 @@ With `by_content=True`, the ranks of a learner get only roughly equal numbers of
 rank runs out. The others leave out their remaining examples, which coverage does not count as unread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import compress
 from typing import Any

@@ -7,8 +7,6 @@ this, so this module inserts a sharding stage after the last position-dependent 
 treated as position-dependent.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from copy import copy, deepcopy

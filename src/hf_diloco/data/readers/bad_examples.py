@@ -3,8 +3,6 @@
 The syncer knows only positions, because the order of an epoch can depend on the data. Learners map them to indices.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from hf_diloco.core.spans import Spans, SpanSet, positions_of

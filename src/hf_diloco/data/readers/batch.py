@@ -1,7 +1,5 @@
 """The batches that readers yield, and their sizes."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, NamedTuple
 

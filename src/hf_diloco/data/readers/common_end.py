@@ -3,8 +3,6 @@
 A rank that ran one forward pass more than the others would wait for them forever under FSDP or ZeRO-3.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 

@@ -1,7 +1,5 @@
 """Loads the leased examples of a map-style dataset, using the settings of the user's DataLoader."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -55,7 +53,7 @@ class TableReader:
         """The positions of the batch that is being loaded."""
         return self._sampler.in_flight[0].blamed if self._sampler.in_flight else ()
 
-    def batches(self) -> Generator[Batch, None, None]:
+    def batches(self) -> Generator[Batch]:
         """Yield batches until the queue is empty or the next position belongs to another epoch."""
         epoch = self._sampler.start_epoch()
         if hasattr(self._source.dataset, "set_epoch"):

@@ -1,7 +1,5 @@
 """Computes the per-epoch order of a map-style dataset, which is the same on all learners."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Tells errors of the machine or the network, which say nothing about the data, from errors that the data causes."""
 
-from __future__ import annotations
-
 import enum
 import errno
 import logging

@@ -1,7 +1,5 @@
 """Loads the leased examples of a stream that can only be read from its start."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Generator, Iterable, Iterator
@@ -69,7 +67,7 @@ class StreamReader:
                 source.why_unsplit or "the run or its checkpoint began reading it that way",
             )
 
-    def batches(self) -> Generator[Batch, None, None]:
+    def batches(self) -> Generator[Batch]:
         """Yield batches until the queue is empty or the next position belongs to another epoch.
 
         Raises:

@@ -1,7 +1,5 @@
 """Presents any iterable of batches as an iterable dataset."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

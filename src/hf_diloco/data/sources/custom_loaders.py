@@ -4,8 +4,6 @@ Accelerate's `use_stateful_dataloader=True` and torchdata's `StatefulDataLoader`
 data comes from the syncer, so the loader's own `state_dict()` always describes the start of the data.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import math

@@ -5,8 +5,6 @@ duplicate the data, and fails on shared memory and locks. Instead, we record the
 dataset is made of, and write them back afterwards. No library is treated specially.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import mmap
@@ -93,7 +91,7 @@ class DatasetState:
         for container, saved in self._containers:
             if isinstance(container, dict):
                 _restore_attributes(container, saved)
-            elif len(container) != len(saved) or not all(map(operator.is_, container, saved)):
+            elif len(container) != len(saved) or not all(map(operator.is_, container, saved, strict=True)):
                 container.clear()
                 (container.update if isinstance(container, set) else container.extend)(saved)
 

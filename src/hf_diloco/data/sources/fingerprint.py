@@ -1,7 +1,5 @@
 """Dataset fingerprints based on length and sampled examples, used to check that learners load the same data."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import Iterator, Mapping

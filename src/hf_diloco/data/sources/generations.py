@@ -7,8 +7,6 @@ run therefore gives each prompt ``DataSpec.num_copies`` consecutive positions, a
 If too few prompts are left for a learner's generation batch, it repeats them within that batch.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Any

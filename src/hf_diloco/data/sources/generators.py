@@ -4,8 +4,6 @@ Each learner process reseeds the global generators and, if the data is distribut
 dataset. A generator that is stored elsewhere or created on first use keeps its seed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

@@ -1,7 +1,5 @@
 """Inspects a dataloader to determine its dataset, its sampling order and whether its data can be distributed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -8,8 +8,6 @@ the stream carries a cursor or a generator over from one pass to the next, it re
 this, give the dataset a `set_epoch` method, and compute the order from the epoch number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads the start of a stream to find out whether its order can be reproduced, and leaves the stream unchanged."""
 
-from __future__ import annotations
-
 import copy
 import io
 import multiprocessing.queues

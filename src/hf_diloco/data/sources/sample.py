@@ -4,8 +4,6 @@ A hash cannot ignore rounding, because some number always lies at the edge of it
 out of the hashes, and projected onto a few random directions, which roughly preserves distances.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Maps dataset positions to the batches of a custom sampler, so that its data can be distributed among learners."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Utilities to seed and copy arbitrary samplers through their common seed and generator attributes."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections.abc import Iterator

@@ -1,14 +1,12 @@
 """Describes a training dataset and the way in which the script batches it."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
@@ -22,7 +20,6 @@ from hf_diloco.data.sources.sampler_order import SamplerOrder
 from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
 from hf_diloco.protocol.data_records import DataPlan, DataSpec
 
-_T = TypeVar("_T")
 _WORKER_OPTIONS = ("timeout", "worker_init_fn", "multiprocessing_context", "prefetch_factor", "persistent_workers")
 
 
@@ -70,7 +67,7 @@ class Source:
         """Equal for learners that store the examples alike. Only those can compare the content of later examples."""
         return self.spec.dataset if self.spec.sample is None else self.spec.sample.rows
 
-    def own_part(self, batch: list[_T], filler: Iterator[_T], *, is_divided: bool) -> tuple[list[_T], int]:
+    def own_part[T](self, batch: list[T], filler: Iterator[T], *, is_divided: bool) -> tuple[list[T], int]:
         """Pad a global batch if needed, and return this rank's slice along with the number of padding examples."""
         is_filled = not is_divided and (self.num_ranks > 1 or self.drop_last)
         size = self.batch_size // self.num_ranks if is_filled else math.ceil(len(batch) / self.num_ranks)

@@ -3,8 +3,6 @@
 A ``split_dataset_by_node`` is kept if its rank or world size is not the learner's, or if ``skip`` or ``take`` follows.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sized
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Keeps the thread pool of ``tokenizers`` out of a process that forks DataLoader workers."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

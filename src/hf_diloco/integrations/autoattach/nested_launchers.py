@@ -1,7 +1,5 @@
 """Keeps ``torchrun`` and ``accelerate launch`` inside a training program from adding ranks or interrupting a save."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import os

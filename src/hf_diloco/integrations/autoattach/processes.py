@@ -1,7 +1,5 @@
 """Hooks installed in every Python process of a learner, including processes that do not train."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import os

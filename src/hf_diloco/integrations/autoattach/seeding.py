@@ -1,7 +1,5 @@
 """Makes a script without a seed shuffle and split its data in the same way on every learner."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 

@@ -4,8 +4,6 @@ They cannot be set from the start. Accelerate would then create a process group 
 ``accelerate launch`` does not do for one process, and which breaks scripts that use the model's own attributes.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any

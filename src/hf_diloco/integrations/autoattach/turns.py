@@ -4,8 +4,6 @@ These blocks let one process fill a cache that the other processes then read. Ev
 so without a lock several learners would write to the cache at the same time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib
@@ -72,7 +70,7 @@ def _lock(path: Path) -> Iterator[None]:
         with open(os.open(path, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600), "wb") as file:
             try:
                 fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except (BlockingIOError, PermissionError):
+            except BlockingIOError, PermissionError:
                 if not has_reported:
                     has_reported = True
                     say("waiting for another learner's main_process_first() block.")

@@ -1,7 +1,5 @@
 """Lets a training loop take a part of its gradient accumulation, as ``--recipe-learners`` asks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -23,7 +21,7 @@ def loop_step(accelerator: Any, dataloader: Any) -> StepSpec:
     num_batches = int(accelerator.gradient_accumulation_steps)
     try:
         batch_size = int(dataloader.total_batch_size)
-    except (AttributeError, TypeError):  # it is not prepared, or makes its own batches
+    except AttributeError, TypeError:  # it is not prepared, or makes its own batches
         batch_size = 0
     step = StepSpec(batch_size * num_batches, num_by_hand=0)
     # DeepSpeed divides the loss by the accumulation of its own configuration.

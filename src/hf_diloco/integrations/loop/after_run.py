@@ -17,8 +17,6 @@ All of this concerns the run's optimizer. A pass in which it takes no step is co
 trains with another optimizer.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -1,7 +1,5 @@
 """Turns an unmodified Accelerate loop into a learner by hooking its dataloaders, backward passes and optimizer."""
 
-from __future__ import annotations
-
 import atexit
 import sys
 import threading
@@ -153,7 +151,7 @@ class AttachedLoop:
             return None
         return self._batches(original, num_skipped, own_batches)
 
-    def _batches(self, loader: Any, num_skipped: int, own_batches: OwnBatches) -> Generator[Any, None, None]:
+    def _batches(self, loader: Any, num_skipped: int, own_batches: OwnBatches) -> Generator[Any]:
         """Yield the batches assigned to this learner when training, and the dataloader's own batches otherwise."""
         self._end_batch(loader, is_fed=False)
         set_pass_length(loader, None)
@@ -193,7 +191,7 @@ class AttachedLoop:
         if training and (loader is training.dataloader or training.num_ranks == 1 or self._trains_on_others):
             training.end_batch(is_fed=is_fed)
 
-    def _source(self, is_fed: bool, own: OwnBatches, num_skipped: int, number: int) -> Generator[Any, None, None]:
+    def _source(self, is_fed: bool, own: OwnBatches, num_skipped: int, number: int) -> Generator[Any]:
         if is_fed and self.training is not None:
             yield from self.training.batches(own, num_skipped, number)
         else:

@@ -5,8 +5,6 @@ advance the run by one step of the recipe. It does less if another learner slows
 loop then takes longer steps until it has caught up.
 """
 
-from __future__ import annotations
-
 import math
 
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule

@@ -6,8 +6,6 @@ A preempted learner saves one more checkpoint if it can derive a name that the s
 and an evicted one saves to `hf-diloco-rescued` in the accelerator's `project_dir` or the working directory.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -74,7 +72,7 @@ class LoopCheckpoints:
             if accelerator.is_local_main_process:
                 _write(own / states.STATE_FILE, state)
                 (own / states.PARTIAL_STATE_FILE).unlink(missing_ok=True)
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             self.check_renamed()  # by another learner
             raise
         return checkpoint
@@ -261,7 +259,7 @@ def _inode(path: Path) -> int | None:
 def _read(path: Path) -> dict[str, Any]:
     try:
         return dict(json.loads(path.read_bytes()))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
 
 

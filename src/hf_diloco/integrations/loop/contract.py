@@ -6,8 +6,6 @@ Without a scheduler, a script that ends too soon is treated as a learner that st
 scheduler's state itself, if it steps the scheduler after each optimizer step and the schedule covers the whole run.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NoReturn
 

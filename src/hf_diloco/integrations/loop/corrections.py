@@ -1,7 +1,5 @@
 """Detects a loop that corrects its weights after each optimizer step, as textual inversion and pruning do."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

@@ -1,7 +1,5 @@
 """Supplies an Accelerate loop with the batches that the syncer assigns to this learner."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections import deque
@@ -103,7 +101,7 @@ class LoopData:
             )
         self._has_checked_reads = True
 
-    def batches(self, num_skipped: int = 0) -> Generator[Any, None, None]:
+    def batches(self, num_skipped: int = 0) -> Generator[Any]:
         """Yield one dataloader pass. If the run length is set in steps, the pass is ``num_skipped`` batches shorter."""
         if not self.counts_passes:
             self.epoch = max(self.epoch, self._feed.next_epoch)

@@ -16,8 +16,6 @@ to 0, could mean steps or epochs. hf-diloco therefore uses that length only if i
 whole number of passes over the dataloader.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import sys

@@ -1,7 +1,5 @@
 """Intercepts iteration over prepared dataloaders, and identifies the training dataloader."""
 
-from __future__ import annotations
-
 import functools
 import sys
 import weakref
@@ -15,7 +13,7 @@ from torch.utils.data import IterableDataset, SequentialSampler
 from hf_diloco.learner.uncompiled import uncompiled
 
 OwnBatches = Callable[[], Iterator[Any]]
-Batches = Generator[Any, None, None]
+Batches = Generator[Any]
 Handler = Callable[[Any, OwnBatches], Batches | None]
 
 _PASS_LENGTH = "_hf_diloco_pass_length"  # set on a dataloader

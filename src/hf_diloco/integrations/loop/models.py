@@ -1,7 +1,5 @@
 """Finds the model that is being trained among the models prepared by an accelerator."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

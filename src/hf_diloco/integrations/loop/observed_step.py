@@ -1,7 +1,5 @@
 """Finds out how a training loop takes its optimizer steps, which may differ from what its accelerator declares."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hf_diloco.integrations.shared.membership import Membership

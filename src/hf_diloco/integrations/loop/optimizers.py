@@ -1,7 +1,5 @@
 """Finds the updates of a loop among the steps of its prepared optimizers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Prevents conflicts when the Accelerate scripts of several learners save a model to the same path."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Mapping

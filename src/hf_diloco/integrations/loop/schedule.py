@@ -1,7 +1,5 @@
 """Synchronizes the learning rate schedulers of an Accelerate loop with the progress of the run."""
 
-from __future__ import annotations
-
 import gc
 from typing import Any
 

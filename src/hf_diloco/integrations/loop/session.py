@@ -3,8 +3,6 @@
 ``DiLoCo.step`` does not count an optimizer step that fp16 loss scaling has skipped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -7,8 +7,6 @@ changed since that save. If you start a new run from checkpoints, the weights of
 the initial global model.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Gives each learner its own run in Accelerate's experiment trackers."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any

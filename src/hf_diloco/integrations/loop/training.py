@@ -1,7 +1,5 @@
 """Manages an unmodified Accelerate loop from the moment it joins the run until the script ends."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -4,8 +4,6 @@ Scripts keep such an average in modules, lists or dictionaries, so it is recogni
 its optimizer stand still, nothing else that has the shapes of the parameters keeps changing.
 """
 
-from __future__ import annotations
-
 import gc
 import weakref
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Applies algorithm/clipping.py to the gradients of Trainer and of training loops."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The training data of a learner while it takes part in a run."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any

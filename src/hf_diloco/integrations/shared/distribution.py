@@ -1,7 +1,5 @@
 """Decides whether the training data can be distributed among learners."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reads the training loss without forcing a device synchronization."""
 
-from __future__ import annotations
-
 import math
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """A learner's life cycle, shared by the Trainer and Accelerate integrations."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A container for training several models in one run."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import nn

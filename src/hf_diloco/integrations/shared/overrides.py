@@ -1,7 +1,5 @@
 """Reversibly overrides a method or an attribute of another library's object or class."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import weakref

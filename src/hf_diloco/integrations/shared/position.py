@@ -9,8 +9,6 @@ A learner that has already loaded an undone checkpoint clears its optimizer's st
 `torch.optim`.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import shutil

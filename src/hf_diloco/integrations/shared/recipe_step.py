@@ -1,7 +1,5 @@
 """Lets a script read the step that the run has reached."""
 
-from __future__ import annotations
-
 from hf_diloco.integrations.shared.membership import current_membership
 
 

@@ -1,7 +1,5 @@
 """Synchronizes learning rate schedulers with the global step."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import warnings

@@ -1,7 +1,5 @@
 """Turns the metrics of a script's evaluation into a report for the syncer."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any
@@ -19,7 +17,7 @@ def finite(value: Any) -> float | None:
     """Convert a metric to a float, or return None if it is not a finite number."""
     try:
         number = float(value.item() if hasattr(value, "item") else value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         return None
     return number if math.isfinite(number) else None
 

@@ -1,7 +1,5 @@
 """The ways in which a learner stops training: it finishes, leaves or is preempted."""
 
-from __future__ import annotations
-
 import logging
 import warnings
 from collections.abc import Callable, Iterator

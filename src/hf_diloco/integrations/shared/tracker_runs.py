@@ -1,7 +1,5 @@
 """Keeps learners from logging to the same run of an experiment tracker."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """Describes a script's optimizer and scheduler, so that the syncer can compare them with those of the run."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any

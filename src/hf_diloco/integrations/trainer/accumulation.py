@@ -1,7 +1,5 @@
 """Lets a Trainer take a part of its gradient accumulation, as ``--recipe-learners`` asks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

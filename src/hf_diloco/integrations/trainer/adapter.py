@@ -3,8 +3,6 @@
 No other module writes Trainer's counters or its ``control``. The helpers in ``TrainerSession`` return values instead.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 import weakref

@@ -1,7 +1,5 @@
 """Makes Trainer's progress bar show the whole run, and keeps the run's metrics out of the printed logs."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Supplies a Trainer with the batches that the syncer assigns to this learner."""
 
-from __future__ import annotations
-
 import sys
 import weakref
 from collections import deque

@@ -8,8 +8,6 @@ two evaluations, both evaluations give the same score. `EarlyStoppingCallback` d
 patience.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import weakref

@@ -4,8 +4,6 @@ Such a loop exchanges updates, but the callback cannot divide its data, copy its
 on SIGTERM.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

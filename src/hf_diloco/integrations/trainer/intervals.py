@@ -1,7 +1,5 @@
 """Makes Trainer log, evaluate and save at the recipe's steps, however many of them a learner takes itself."""
 
-from __future__ import annotations
-
 from transformers import Trainer
 
 from hf_diloco.protocol.learner.position import Position

@@ -1,7 +1,5 @@
 """Recognizes the trainers whose type shows whether their device batch may be divided."""
 
-from __future__ import annotations
-
 from transformers import Trainer
 
 from hf_diloco.integrations.shared.division.decision import DIVIDES, Verdict

@@ -1,7 +1,5 @@
 """Tracks a recent training loss for the status display, even if Trainer logs infrequently."""
 
-from __future__ import annotations
-
 from torch import Tensor
 from transformers import Trainer
 from transformers.trainer_utils import IntervalStrategy

@@ -4,8 +4,6 @@ DeepSpeed lets each rank of a group read its own batch, and the group then train
 over several optimizer steps. They would be reported as trained too early. Here, the group reads one batch at a time.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from transformers import Trainer

@@ -1,7 +1,5 @@
 """Prepares a Trainer for a run, and creates the helpers of one ``train()`` call."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sized
 from pathlib import Path
 from typing import Any

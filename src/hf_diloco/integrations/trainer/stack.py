@@ -1,7 +1,5 @@
 """Finds the current Trainer on the call stack, because it is not passed to callback methods."""
 
-from __future__ import annotations
-
 import sys
 from types import FrameType
 

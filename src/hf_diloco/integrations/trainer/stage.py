@@ -1,7 +1,5 @@
 """Identifies the metric and the data of a Trainer's evaluations. The syncer decides whether they begin a new stage."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple

@@ -8,8 +8,6 @@ second case, it skips them only after its first step, because callbacks often se
 ``missed_steps`` serves the callbacks that wait for one of the skipped steps.
 """
 
-from __future__ import annotations
-
 import math
 
 from transformers import TrainerState

@@ -1,7 +1,5 @@
 """Keeps Trainer's epoch loop from starting a pass over a dataloader whose batches come from the syncer's leases."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from typing import Any

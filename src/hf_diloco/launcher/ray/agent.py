@@ -1,7 +1,5 @@
 """The Ray actor that runs a learner or a syncer shard on one node."""
 
-from __future__ import annotations
-
 import enum
 import os
 import socket

@@ -1,7 +1,5 @@
 """The public entry point of the Ray backend."""
 
-from __future__ import annotations
-
 import importlib.util
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Fetches the learners' output files from their nodes when a run ends."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Options of the Ray backend. See `RayBackend` for their documentation."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hf_diloco.launcher.backend import require_count

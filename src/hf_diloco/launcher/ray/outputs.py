@@ -1,7 +1,5 @@
 """Finds and downloads the files that learners wrote to Ray's temporary working directories."""
 
-from __future__ import annotations
-
 import contextlib
 import filecmp
 import os

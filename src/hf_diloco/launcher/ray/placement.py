@@ -1,7 +1,5 @@
 """Ray scheduling strategies for learners and syncer shards."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """Lets the Ray driver control a command that runs on one or more nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import traceback
@@ -142,7 +140,7 @@ class RayProcess:
             agents.append(actor.remote(self.grace_seconds))
         try:
             return [self._get(agent.endpoint.remote(), lambda: self._request != Request.RUN) for agent in agents]
-        except (ray.exceptions.RayActorError, ray.exceptions.ActorUnschedulableError):
+        except ray.exceptions.RayActorError, ray.exceptions.ActorUnschedulableError:
             # Ray reports a lost actor before its lost node, and may place the replacement on that node.
             if not num_retries:
                 raise

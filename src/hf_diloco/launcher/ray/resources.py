@@ -1,7 +1,5 @@
 """Computes the resources that each learner needs and checks whether a Ray cluster can provide them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

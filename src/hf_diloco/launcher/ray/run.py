@@ -1,7 +1,5 @@
 """Supervises a run whose learners and syncer shards are placed by Ray."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import queue

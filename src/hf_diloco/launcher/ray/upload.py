@@ -1,7 +1,5 @@
 """Selects the files to upload to a Ray cluster, excluding run directories and secrets."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Loads the run's auxiliary state when a learner joins or is reset, like DDP's broadcast from rank 0."""
 
-from __future__ import annotations
-
 import json
 
 from safetensors.torch import load, save

@@ -1,7 +1,5 @@
 """Checks the changed tensors on rank 0, and passes those that the run can store to the exchange."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterable, Mapping

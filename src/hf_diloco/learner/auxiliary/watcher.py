@@ -4,8 +4,6 @@ Every ``sync_every`` steps, the ranks start a vote on which tensors have changed
 They read its result after the next step, so no step waits.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection
 from itertools import compress

@@ -1,7 +1,5 @@
 """Thread-safe wrapper around :class:`~hf_diloco.data.leases.cursor.DataCursor`."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Supplies the training loop with batches from the data that the syncer assigned to this learner."""
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable
@@ -226,7 +224,7 @@ class SpanFeed(DataFeed):
         source = self.source
         is_stream = self.spec.order == "stream"
         self._reader = StreamReader(source, self._plan, group) if is_stream else TableReader(source, self._plan)
-        self._batches: Generator[Batch, None, None] | None = None
+        self._batches: Generator[Batch] | None = None
         self.sizes = self._reader.sizes
         self._unloaded = SpanQueue()  # allotted positions that the reader has not returned
         self._is_short = False  # the last allotment was smaller than requested

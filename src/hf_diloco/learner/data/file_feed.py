@@ -1,7 +1,5 @@
 """Supplies the training loop with batches from the files of a stream that the syncer leased to this learner."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

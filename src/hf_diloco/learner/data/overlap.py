@@ -1,7 +1,5 @@
 """Reports a sample of the examples that a learner trains on. See :mod:`hf_diloco.data.overlap`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds the part of Adam's second moment that this rank stores for each parameter, without copying or communicating."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator

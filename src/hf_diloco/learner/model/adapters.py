@@ -1,7 +1,5 @@
 """Find the tensors of a PEFT adapter and their names in the saved file."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import sys

@@ -3,8 +3,6 @@
 It compares a sample of each tensor, because PyTorch's version counters miss the usual update through ``tensor.data``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

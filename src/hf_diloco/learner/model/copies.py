@@ -1,7 +1,5 @@
 """Keeps the optimizer's copies of the weights in sync with the model, so that the next step does not revert a merge."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,11 +1,8 @@
 """Gather the shards of a model on rank 0 of a learner, and small values on all of its ranks."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import threading
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -18,10 +15,8 @@ logger = logging.getLogger(__name__)
 # Process-wide, so that a message left over from an earlier instance is never mistaken for a new one.
 _tags = itertools.count(1)
 
-_T = TypeVar("_T")
 
-
-def all_gather(own: _T, group: dist.ProcessGroup | None) -> list[_T]:
+def all_gather[T](own: T, group: dist.ProcessGroup | None) -> list[T]:
     """Return a small value of each rank in a gloo group, or only ``own`` without a group."""
     if group is None:
         return [own]

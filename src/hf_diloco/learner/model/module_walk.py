@@ -1,7 +1,5 @@
 """Lists the parameters and buffers of a model, without naming all of its modules again while they are the same."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable
 from typing import NamedTuple
@@ -33,7 +31,7 @@ class ModuleWalk:
     def tensors(self) -> tuple[dict[str, nn.Parameter], list[Buffer]]:
         """Return the parameters by name, and the persistent buffers. A shared tensor is listed once."""
         children = self._current_children()
-        if len(children) != len(self._children) or any(map(operator.is_not, children, self._children)):
+        if len(children) != len(self._children) or any(map(operator.is_not, children, self._children, strict=True)):
             self._walk()
         buffers: dict[int, Buffer] = {}
         for prefix, module in self._modules:

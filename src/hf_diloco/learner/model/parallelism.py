@@ -13,8 +13,6 @@ These layouts are refused:
 - FSDP2 over a dimension that is packed for tensor parallelism, because PyTorch reorders its rows when it gathers them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Read and write model parameters during training, one fragment at a time."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping

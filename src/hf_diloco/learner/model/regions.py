@@ -1,7 +1,5 @@
 """Describes the local shard of a tensor for any combination of DTensor placements."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Finds the frozen weights that the initialization of a LoRA adapter has recomputed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 _INITIALIZATIONS = ("pissa", "olora", "corda", "astra", "loftq", "lora_ga")  # prefixes of `init_lora_weights`

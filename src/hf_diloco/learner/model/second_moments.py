@@ -1,7 +1,5 @@
 """Reads a summary of Adam's second moments from all ranks, and writes one back."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, partial
 

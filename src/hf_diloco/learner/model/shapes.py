@@ -1,7 +1,5 @@
 """Compute the shapes of trainable parameters without loading or allocating the model."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re
@@ -92,7 +90,7 @@ def _needs_own_code(model: str) -> bool:
     try:
         values, _ = transformers.PreTrainedConfig.get_config_dict(model, local_files_only=True)
         return "auto_map" in values and values.get("model_type") not in transformers.CONFIG_MAPPING
-    except (OSError, TypeError, ValueError):
+    except OSError, TypeError, ValueError:
         return False
 
 

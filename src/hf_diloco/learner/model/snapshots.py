@@ -1,7 +1,5 @@
 """Asynchronous device-to-host copies of model parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Store tensors temporarily without keeping a second copy of a large model in memory."""
 
-from __future__ import annotations
-
 import logging
 import tempfile
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence

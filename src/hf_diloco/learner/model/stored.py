@@ -1,7 +1,5 @@
 """Row-wise access to a tensor that is replicated or sharded across the ranks of a learner."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import math

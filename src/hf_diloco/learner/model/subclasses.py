@@ -4,8 +4,6 @@ Such a *wrapper* keeps its data in inner tensors, and may support little more th
 cannot even be converted to a plain tensor, as with packed int4 layouts.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 import torch

@@ -1,7 +1,5 @@
 """Collects the settings that decide what a model's weights mean, and how the model was loaded."""
 
-from __future__ import annotations
-
 import enum
 import numbers
 from collections.abc import Iterator, Mapping

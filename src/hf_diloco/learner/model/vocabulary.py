@@ -4,8 +4,6 @@ A large vocabulary takes megabytes, and is described on every connection. So onl
 differ are spelled out: the added ones, those at both ends, and one of each block. Digests cover the rest.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Mapping
 

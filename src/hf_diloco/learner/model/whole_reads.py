@@ -1,7 +1,5 @@
 """Copies whole tensors of any dtype to the host of rank 0 without blocking training."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 

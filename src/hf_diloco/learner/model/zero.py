@@ -1,7 +1,5 @@
 """Access the partitioned weights and fp32 master weights of a DeepSpeed ZeRO model."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

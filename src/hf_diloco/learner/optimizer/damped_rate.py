@@ -1,7 +1,5 @@
 """Lowers the learning rate of a damped step, and finds out whether that reaches all weights."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 

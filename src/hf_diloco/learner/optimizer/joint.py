@@ -1,7 +1,5 @@
 """Presents several optimizers as one, as in a loop that trains its matrices with Muon and the rest with AdamW."""
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Sequence
 from typing import Any

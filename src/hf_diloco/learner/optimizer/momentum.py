@@ -1,7 +1,5 @@
 """Adapts the momentum of the inner optimizer to the combined batch. See algorithm/batch_scaling.py."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Detect optimizers that undo merges by overwriting the weights with their own copy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

@@ -16,8 +16,6 @@ previous rate, because it may read it for another purpose, such as a log. Only r
 affects the warning and the offer, but never whether a limit applies.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

@@ -7,8 +7,6 @@ a step with a raised value β, it is multiplied by
     (1 - β^t) / (1 - β₂^t)
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from typing import Any, NamedTuple

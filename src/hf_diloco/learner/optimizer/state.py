@@ -5,8 +5,6 @@ the run's summary replaces that after one step. Only then does the host wait for
 If the summary does not fit that gradient, the warm-up continues. One batch may be unusual, so each step checks again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -1,7 +1,5 @@
 """Runs code around the steps of an optimizer, and changes its learning rates for the duration of one step."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Container
 from types import MethodType

@@ -1,7 +1,5 @@
 """Applies the run's schedule to the steps of the inner optimizer."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable

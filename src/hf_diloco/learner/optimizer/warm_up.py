@@ -3,8 +3,6 @@
 The logs and the status show the rate without this warm-up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ AdamW divides the gradient by its root mean square, which is mostly noise. On 1/
 because it lengthens both alike. The same holds for Muon, which normalizes the singular values of the gradient.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

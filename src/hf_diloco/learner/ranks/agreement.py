@@ -7,8 +7,6 @@ fragment in memory. An operation runs once a header shows that every rank has re
 starts all collectives, in the same order on all ranks, in two dedicated gloo groups.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Creates the gloo process groups that the ranks of a learner use to exchange fragments."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

@@ -1,7 +1,5 @@
 """Allocates a shared-memory buffer for the ranks of a learner that run on the same node."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import mmap

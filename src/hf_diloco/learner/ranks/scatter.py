@@ -1,7 +1,5 @@
 """Scatter fragments from rank 0, so that each rank receives only its own shards."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

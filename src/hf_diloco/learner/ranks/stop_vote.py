@@ -1,7 +1,5 @@
 """Lets the ranks of a preempted learner stop together, without waiting for the end of a long step."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

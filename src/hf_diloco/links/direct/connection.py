@@ -7,8 +7,6 @@ A control frame is a `CONTROL_HEADER` and a body. A payload is a `PAYLOAD_HEADER
 the chunks of a `Stripe`. Integers are big-endian.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 import struct
@@ -323,5 +321,5 @@ class Connection:
 def _parse(text: bytes | bytearray) -> Any:
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise StreamError("a message is not valid JSON") from None

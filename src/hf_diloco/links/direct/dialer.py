@@ -1,7 +1,5 @@
 """Learner side of the direct transport."""
 
-from __future__ import annotations
-
 import socket
 import threading
 

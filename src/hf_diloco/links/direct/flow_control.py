@@ -4,8 +4,6 @@ The receiver reports its counters in every status frame. The sender starts a pay
 than `MAX_HELD_BYTES`, so the receiver never has to stop reading.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from dataclasses import dataclass, field

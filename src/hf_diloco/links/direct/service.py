@@ -1,7 +1,5 @@
 """Syncer side of the direct transport."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -4,8 +4,6 @@ The sending process creates a region and the receiving process maps it. Since th
 outlive these processes or fill up /dev/shm.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import mmap

@@ -220,7 +220,7 @@ class Channel:
                 sent = self._sock.sendmsg([frame], rights)
             except BlockingIOError:
                 return
-            except (BrokenPipeError, ConnectionResetError):  # the reader will see the end of the stream
+            except BrokenPipeError, ConnectionResetError:  # the reader will see the end of the stream
                 return self._drop_output()
             except OSError as error:
                 self._loop.call_soon(partial(self._broken, f"{type(error).__name__}: {error}"))

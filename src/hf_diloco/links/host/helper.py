@@ -3,8 +3,6 @@
 A helper is started as ``python -m hf_diloco.links.<module> FD PPID``, where FD is a socket connected to the parent.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

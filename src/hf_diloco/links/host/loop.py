@@ -1,7 +1,5 @@
 """An event loop for sockets and timers, plus heartbeat timing constants."""
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """Accepts and authenticates incoming connections to the syncer. This module does not import torch."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import socket

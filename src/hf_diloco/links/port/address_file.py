@@ -1,12 +1,9 @@
 """Finds a syncer that has moved, by reading the file or URL in ``HF_DILOCO_ADDRESS_FILE``."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import os
 from collections.abc import Callable
-from typing import TypeVar
 
 from hf_diloco.config import split_address
 from hf_diloco.errors import ConfigError, MessageError
@@ -18,7 +15,6 @@ ADDRESS_FILE_VARIABLE = "HF_DILOCO_ADDRESS_FILE"
 _MAX_BYTES = 300
 
 Address = tuple[str, int]
-T = TypeVar("T")
 
 
 def published_address() -> Address | None:
@@ -43,11 +39,11 @@ def published_address() -> Address | None:
     return None
 
 
-def at_current_address(host: str, port: int, request: Callable[[str, int], T]) -> T:
+def at_current_address[T](host: str, port: int, request: Callable[[str, int], T]) -> T:
     """Call ``request`` with the given address. If that fails, call it with the published address if it differs."""
     try:
         return request(host, port)
-    except (OSError, EOFError, MessageError):
+    except OSError, EOFError, MessageError:
         moved = published_address()
         if moved is None or moved == (host, port):
             raise

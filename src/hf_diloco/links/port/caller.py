@@ -1,7 +1,5 @@
 """Opens the control and data sockets of one connection to the syncer, for either transport."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from typing import Any

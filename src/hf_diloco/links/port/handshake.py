@@ -4,8 +4,6 @@ Both sides prove that they know the run's secret by sending an HMAC-SHA256 of bo
 If the token has a fingerprint, TLS and the certificate check come first. This module does not import torch.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import hmac

@@ -3,8 +3,6 @@
 The status is read from a file that the syncer updates every second, so that queries never delay a merge.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Assigns learner ids. Assignments are stored in the run directory and survive syncer restarts."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

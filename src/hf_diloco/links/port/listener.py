@@ -5,8 +5,6 @@ connections. RPC data connections are relayed to the learner's RPC server on loo
 are passed to the syncer process. RPC control connections carry heartbeats, and the reason for a disconnect.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

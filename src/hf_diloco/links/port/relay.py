@@ -1,7 +1,5 @@
 """Relays bytes between a TLS socket and a plain one, and accepts local connections for a tunnel."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import select

@@ -3,8 +3,6 @@
 The entries of ``NO_PROXY`` have no port, and are compared with the syncer's address as the user wrote it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os

@@ -1,7 +1,5 @@
 """Network speed test for `hf-diloco doctor`. It uses as many streams as a learner would."""
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Answers on the syncer's port while it restores or reads a run, so that learners keep waiting for it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

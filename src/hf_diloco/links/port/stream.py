@@ -1,7 +1,5 @@
 """A TCP or TLS socket wrapper that supports reading and writing from separate threads."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl
@@ -88,7 +86,7 @@ class Stream:
             try:
                 with self._lock:
                     count = self._sock.recv_into(missing)
-            except (BlockingIOError, ssl.SSLWantReadError):
+            except BlockingIOError, ssl.SSLWantReadError:
                 num_read = size - len(missing)
                 if num_read > num_yielded and time.monotonic() >= yields_at:
                     yield data[num_yielded:num_read]

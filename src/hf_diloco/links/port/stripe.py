@@ -12,8 +12,6 @@ connection and reorders them at the receiver. Idle connections send empty chunks
 - Heartbeats and other messages without tensor data have their own stream, so they never wait behind parameters.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random
@@ -126,7 +124,7 @@ class Stripe:
                     return
                 try:
                     return self.add(dial())
-                except (OSError, EOFError, DiLoCoError, RuntimeError):  # the listener sheds load, or threads run out
+                except OSError, EOFError, DiLoCoError, RuntimeError:  # the listener sheds load, or threads run out
                     time.sleep(random.uniform(0.0, min(4 * self._round_trip_seconds, 1.0)))
 
         # ThreadPoolExecutor rejects work at interpreter exit, when a learner may reconnect to send its last updates.

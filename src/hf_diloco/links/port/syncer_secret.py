@@ -3,8 +3,6 @@
 Its form is ``hf-diloco-syncer.<secret>.<private key and certificate>``, with the last part as base64-encoded PEM.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import secrets

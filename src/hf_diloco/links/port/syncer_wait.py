@@ -1,7 +1,5 @@
 """Repeats a learner's first requests until the syncer answers them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

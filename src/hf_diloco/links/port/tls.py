@@ -3,8 +3,6 @@
 Session resumption is disabled, because it saves no round trip in TLS 1.3.
 """
 
-from __future__ import annotations
-
 import functools
 import hmac
 import ipaddress
@@ -112,7 +110,7 @@ def secure(sock: socket.socket, pinned: str, where: str, *, server_name: str = "
                     "run."
                 )
         return secured
-    except (TimeoutError, AuthenticationError):
+    except TimeoutError, AuthenticationError:
         raise
     except (ConnectionError, ssl.SSLEOFError, ssl.SSLSyscallError, ssl.SSLZeroReturnError) as error:
         raise NoAnswerError(

@@ -1,7 +1,5 @@
 """Creates and parses auth tokens of the form ``<secret>.<certificate SHA-256>`` (or ``<secret>`` without TLS)."""
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Tunnels a local TCP connection over several parallel connections, to speed up RPC on high-latency networks."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

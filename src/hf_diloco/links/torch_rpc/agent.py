@@ -6,8 +6,6 @@ Private RPC APIs are only used here and in ``wire``. :func:`self_test` detects P
 # torch does not annotate these:
 # mypy: disable-error-code="attr-defined, no-untyped-call, arg-type"
 
-from __future__ import annotations
-
 import os
 import pickle
 

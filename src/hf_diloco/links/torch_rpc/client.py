@@ -3,8 +3,6 @@
 All calls are initiated by the client, so that it works behind NAT. On failure, the process reports the error and exits.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import os
@@ -252,7 +250,7 @@ class RpcClient:
             reason = self._control.read(int.from_bytes(answer, "big")).decode(errors="replace")
         except TimeoutError:
             reason = self._liveness.describe_silence("syncer")
-        except (OSError, EOFError, MessageError):
+        except OSError, EOFError, MessageError:
             reason = "the connection to the syncer was lost"
         self._end(reason)
 

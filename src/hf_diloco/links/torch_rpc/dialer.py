@@ -1,7 +1,5 @@
 """Learner side of the RPC transport. A fork server starts a client process for each connection."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import signal

@@ -4,8 +4,6 @@ It runs as ``python -m hf_diloco.links.torch_rpc.fork_server FD PPID ROLE``. Sin
 process, forking is safe even if the trainer uses CUDA or threads.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

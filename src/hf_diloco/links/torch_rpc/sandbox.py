@@ -8,8 +8,6 @@ applied in two stages: :func:`before_agent` and then :func:`lock`.
 Only x86_64 and aarch64 are supported. If the sandbox fails ``agent.self_test``, this is logged and RPC runs without it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import platform

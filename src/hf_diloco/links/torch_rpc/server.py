@@ -1,7 +1,5 @@
 """The sandboxed RPC server process. The syncer starts a separate one for each connection."""
 
-from __future__ import annotations
-
 import hmac
 import os
 import socket

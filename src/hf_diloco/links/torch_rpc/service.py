@@ -1,7 +1,5 @@
 """Syncer side of the RPC transport: a listener process and one server process per learner."""
 
-from __future__ import annotations
-
 import logging
 import signal
 import socket

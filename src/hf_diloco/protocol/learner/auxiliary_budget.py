@@ -1,7 +1,5 @@
 """Limits the traffic of auxiliary state."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY, large_names, oversized_names

@@ -1,7 +1,5 @@
 """Fetches the run's auxiliary state whenever a learner takes the global parameters: on joining, and for a reset."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

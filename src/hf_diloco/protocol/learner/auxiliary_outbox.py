@@ -4,8 +4,6 @@ The values after the last step cannot wait, because the syncer saves the model r
 sent at once, and :mod:`hf_diloco.protocol.syncer.auxiliary.acceptance` decides on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any

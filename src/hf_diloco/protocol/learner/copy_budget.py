@@ -5,8 +5,6 @@ learner reports that rate with its progress, and the syncer asks for no more (se
 ``protocol/syncer/transfers/copy_pace.py``).
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

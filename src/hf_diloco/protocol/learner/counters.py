@@ -1,7 +1,5 @@
 """A learner's counts of steps, tokens and examples, and the measurements that it reports."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Decides what a learner sends after its last step, and when it gives up each wait. ``life_cycle`` has the stages."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import replace

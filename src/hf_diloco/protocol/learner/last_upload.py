@@ -1,7 +1,5 @@
 """Divides the auxiliary state after a learner's last step into parts that the syncer acknowledges."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """The stages of a learner from joining a run to leaving it. They continue across lost connections."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from hf_diloco.protocol.transitions import Transitions, ignored_in

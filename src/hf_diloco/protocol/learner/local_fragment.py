@@ -3,8 +3,6 @@
 Tensors are treated as opaque values. They are only read by the caller of ``LearnerState``.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 

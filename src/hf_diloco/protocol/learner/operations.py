@@ -7,8 +7,6 @@ so a local update always matches the anchor it was planned with. With several ra
 later, when the token counts of all ranks are available.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any

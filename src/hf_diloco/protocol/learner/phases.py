@@ -1,7 +1,5 @@
 """Measures where the time of a learner process goes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """A learner's position in a run, whether the run counts steps, tokens, epochs or the steps of a recipe."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -11,8 +11,6 @@
 - To finish or leave, it polls :class:`~hf_diloco.protocol.learner.departure.Departure`, which advances ``leaving``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace

@@ -5,8 +5,6 @@ end of an epoch therefore also counts the examples which that step lacks, so tha
 count. The coverage of a dataset counts only the examples that were read.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from hf_diloco.core.spans import Spans, size_of

@@ -8,8 +8,6 @@ The modules of this package group the messages by job. Add a new message to its 
 
 # ruff: noqa: F403, F405
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from hf_diloco.protocol.messages.auxiliary import *

@@ -1,7 +1,5 @@
 """Messages about auxiliary state. See :mod:`hf_diloco.core.auxiliary`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Messages that distribute the training data."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hf_diloco.core.spans import Spans

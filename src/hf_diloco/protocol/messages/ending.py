@@ -1,7 +1,5 @@
 """Messages with which a learner leaves or a run ends."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hf_diloco.protocol.messages.versions import Version

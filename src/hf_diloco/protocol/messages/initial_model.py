@@ -1,7 +1,5 @@
 """Messages with which the first learner supplies the initial model."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 

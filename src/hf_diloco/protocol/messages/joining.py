@@ -1,7 +1,5 @@
 """Messages with which a learner joins a run."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

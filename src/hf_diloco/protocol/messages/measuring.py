@@ -1,7 +1,5 @@
 """Messages from which both sides measure their link."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

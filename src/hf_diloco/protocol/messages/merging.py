@@ -1,7 +1,5 @@
 """Messages of a merge round, from the request for an update to the new version of the fragment."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hf_diloco.protocol.discard_reason import DiscardReason

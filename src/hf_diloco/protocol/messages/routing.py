@@ -1,7 +1,5 @@
 """Messages that connect a learner to the shards of the syncer."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

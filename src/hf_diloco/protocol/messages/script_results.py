@@ -1,7 +1,5 @@
 """The messages with which a learner reports its script's own evaluations, and doubts about that script."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass

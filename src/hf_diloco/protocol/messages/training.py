@@ -1,7 +1,5 @@
 """Messages about a learner's progress, schedule and evaluations."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hf_diloco.protocol.damping_obstacle import DampingObstacle

@@ -1,7 +1,5 @@
 """Identifiers of versions and rounds, and the records that describe how a version is made and downloaded."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 # The last download of a lagging learner has this format. See algorithm/grid.py.

@@ -1,7 +1,5 @@
 """Decides from the size of a model whether the syncer gives up something else to write less to its disk."""
 
-from __future__ import annotations
-
 # At this size and with steps of 1 s, a journal in bf16 takes 360 GB a day, about what a consumer SSD is rated for.
 LARGE_MODEL_PARAMETERS = 50_000_000
 

@@ -10,8 +10,6 @@ just trains, only recomputes the work that involves its sender. Every global ste
 Messages from unknown learners or about unknown fragments are ignored.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What the rest of the syncer may read of its state machine. Only the inputs of ``Rounds`` change that state."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Set
 
 from hf_diloco.core.settings import SyncerConfig

@@ -7,8 +7,6 @@ protocol/wait_reason.py and yield it here.
 While any learner trains, an absent one holds up nothing, so it is not listed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

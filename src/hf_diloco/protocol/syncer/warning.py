@@ -1,7 +1,5 @@
 """The action with which the syncer's state machine addresses the operator."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

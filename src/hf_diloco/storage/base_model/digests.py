@@ -1,7 +1,5 @@
 """Hashes tensors, so that learners can check that they loaded the same base model."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -5,8 +5,6 @@ tensor of the model may also be a sequence of equally shaped tensors of the file
 fewer rows than in the files, like resized embeddings. The values up to the first block that differs need no upload.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math

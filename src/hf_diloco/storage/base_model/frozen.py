@@ -5,8 +5,6 @@ to bf16 does. But rounding never changes a sign bit, and changes small values ve
 and large values alike. So all sign bits must be equal, and each value of a sample must be within its rounding error.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 import struct

@@ -15,8 +15,6 @@ Scores compete in *contests*. Each stage has one for the losses of ``--eval-ever
    keeps out any model.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a run remembers of its evaluations. Each checkpoint stores this, and the tape has the later changes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

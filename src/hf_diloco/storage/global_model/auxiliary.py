@@ -1,7 +1,5 @@
 """Holds the auxiliary state of a run, and combines the values that it has accepted from the learners."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 

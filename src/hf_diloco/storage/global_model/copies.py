@@ -1,7 +1,5 @@
 """Stores the exact copy that each lagging learner holds, so as to send differences."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Reads and writes files with one copy of a fragment. They are not synced, so each has a digest."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from pathlib import Path
@@ -44,6 +42,6 @@ def read_copy(path: Path) -> StoredCopy | None:
     try:
         with safe_open(path, "pt") as file:
             stored = StoredCopy(file.get_tensor("value"), file.metadata() or {})
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         return None
     return stored if stored.metadata.get("digest") == digest(stored.value) else None

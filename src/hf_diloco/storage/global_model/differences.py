@@ -1,7 +1,5 @@
 """Keeps track of a fragment's recent parameter differences, from which a learner that is behind catches up."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Per-fragment locks that synchronize merges with the checkpoint thread."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

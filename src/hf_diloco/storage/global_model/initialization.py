@@ -1,7 +1,5 @@
 """Receives the initial model from the first learner."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import replace

@@ -4,8 +4,6 @@ Learners send their configuration again, because training and a new stage may ch
 the same base model from another place, such as a private copy, which would not load anywhere else.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

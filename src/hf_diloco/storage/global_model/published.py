@@ -1,7 +1,5 @@
 """Provides a view of the global model's fragments as a mapping from parameter names to tensors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 
 import torch

@@ -1,7 +1,5 @@
 """Keeps the parameters that an average has replaced. See :mod:`hf_diloco.protocol.syncer.merging.anchors`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from collections.abc import Collection

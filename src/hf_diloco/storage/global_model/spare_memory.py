@@ -1,7 +1,5 @@
 """Measures how much memory a cache may take, on the host and within the limits of a container or a Slurm job."""
 
-from __future__ import annotations
-
 import psutil
 
 from hf_diloco.cgroups import memory_limits

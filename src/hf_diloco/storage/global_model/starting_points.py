@@ -7,8 +7,6 @@ While a run is being stopped, each value that is sent over a slow link is stored
 it has applied in its checkpoint, and reports its digest when it returns.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stores the global parameters and the outer optimizer state of each fragment."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Knows which release can replay a tape whose arithmetic is gone."""
 
-from __future__ import annotations
-
 from hf_diloco.algorithm.rules import ARITHMETIC_VERSION
 from hf_diloco.errors import UnsupportedError
 

@@ -3,8 +3,6 @@
 Later releases kept those faults in their checkpoints.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -12,8 +12,6 @@ their whole chain, because a resumed run mixes the formats of several releases i
 A step must therefore recognize by its keys whether a record needs it, and leave any other record unchanged.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 The checkpoints of other syncer shards have never changed, and neither has the journal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Reads the small files of a run directory that earlier releases wrote differently, or that only they wrote."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Converts the lines of an event tape while they are read. A tape is never rewritten: checkpoints hold its offsets."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ The keys decide the order of the files, so a stream keeps the version that it be
 opened no file and ignored archive members and queries. Version 1, of release 0.5, hashed every local file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

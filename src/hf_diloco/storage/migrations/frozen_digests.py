@@ -4,8 +4,6 @@ Such a run has not stored the tensors that today's learners would get from the s
 every learner must reproduce it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from functools import partial

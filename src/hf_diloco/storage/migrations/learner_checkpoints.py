@@ -1,7 +1,5 @@
 """Reads what learners of earlier releases have added to the checkpoints of their Trainer."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

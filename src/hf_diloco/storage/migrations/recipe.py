@@ -4,8 +4,6 @@ Up to format 13, each learner could add its whole batch to every step. That is a
 has had, whose step is the global step. The run thus keeps its learning rate, its schedule and its remaining examples.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 

@@ -1,7 +1,5 @@
 """Completes a loaded run with what earlier releases kept outside the metadata of its checkpoints."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from hf_diloco.algorithm.codec import digest

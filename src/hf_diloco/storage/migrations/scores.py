@@ -3,8 +3,6 @@
 Those kept the checkpoint that was nearest to a best model, without recording whether it was written for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Converts stored settings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

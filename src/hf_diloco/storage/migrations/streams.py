@@ -4,8 +4,6 @@ Only a learner can compute the keys of an earlier version, in ``file_keys``. The
 then continues as if the learner had sent no others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any

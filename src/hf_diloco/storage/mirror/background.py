@@ -1,7 +1,5 @@
 """Runs the uploads to the mirror in a background thread, so that neither a slow link nor an outage delays a merge."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -1,7 +1,5 @@
 """Uploads a finished run's model to ``model/``, the only directory of a mirror that may also hold a user's files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -7,8 +7,6 @@ has the same files as its original, so the directory records where it is.
 A disk snapshot cannot be told from its original.
 """
 
-from __future__ import annotations
-
 import shlex
 import socket
 import time
@@ -66,7 +64,7 @@ class Owner(msgspec.Struct):
         """Return a directory's record, if it has one."""
         try:
             return msgspec.json.decode(owner_path(directory).read_bytes(), type=cls)
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             return None
 
     def save(self, directory: RunDirectory) -> None:

@@ -12,8 +12,6 @@ Object stores have no portable lock. Instead, each run directory writes only to 
 begins a higher one. A syncer on the old host stops uploading when it sees that, and cannot harm it if it sees it late.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import secrets
@@ -69,7 +67,7 @@ class Position(NamedTuple):
         """Return the last manifest that a run directory has begun to write."""
         try:
             return msgspec.json.decode(directory.mirror_position.read_bytes(), type=cls)
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             return cls()
 
     def save(self, directory: RunDirectory) -> None:
@@ -196,7 +194,7 @@ class Store:
             with self._request(position.key) as path:
                 try:
                     manifest = msgspec.json.decode(self._files.cat_file(path), type=Manifest)
-                except (FileNotFoundError, msgspec.DecodeError):
+                except FileNotFoundError, msgspec.DecodeError:
                     continue
             yield position, manifest
 

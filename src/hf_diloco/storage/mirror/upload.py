@@ -1,7 +1,5 @@
 """Uploads one copy of a run to its mirror: the files first, then the manifest, and then deletes older copies."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

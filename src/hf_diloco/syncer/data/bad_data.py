@@ -13,8 +13,6 @@ rows. A line has these keys:
 - `dataset`: The dataset's fingerprint, as in `hf-diloco status --json`.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Assigns training examples to learners and tracks which examples have been trained on."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import math

@@ -1,7 +1,5 @@
 """Compares the examples that the learners train on, and warns if they overlap. See :mod:`hf_diloco.data.overlap`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Generates the model card for an exported model."""
 
-from __future__ import annotations
-
 import contextlib
 import html
 import json

@@ -1,7 +1,5 @@
 """Exports the newest merged model of a run: its latest checkpoint with the journal applied. The run is only read."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

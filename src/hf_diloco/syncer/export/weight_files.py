@@ -1,7 +1,5 @@
 """Writes a model's safetensors files in batches, to avoid keeping a second copy of the model in memory."""
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -9,14 +7,11 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 _BATCH_BYTES = 1 << 27
 _SHARD_BYTES = 5 * 10**9
 _COPY_BYTES = 1 << 22
 _LAYER = re.compile(r".*?\.\d+\.")
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -71,7 +66,7 @@ def write_weights(
     target.with_name(f"{target.name}.index.json").write_text(json.dumps(index, indent=2) + "\n", encoding="utf-8")
 
 
-def _pack(items: Iterable[T], size: Callable[[T], int], limit: float) -> Iterator[list[T]]:
+def _pack[T](items: Iterable[T], size: Callable[[T], int], limit: float) -> Iterator[list[T]]:
     """Group consecutive items into batches of limited total size. An oversized item gets its own batch."""
     group: list[T] = []
     total = 0

@@ -3,8 +3,6 @@
 A branch inherits the model, the settings, the token counts and the position in the data, but no mirror or evictions.
 """
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

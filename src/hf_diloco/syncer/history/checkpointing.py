@@ -1,7 +1,5 @@
 """Coordinates the checkpoints of all syncer shards, and waits for room on the disk when the run needs one."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -6,8 +6,6 @@ tape offset is the end of the tape, so no earlier event applies to it. Writing t
 commits the operation. The syncer then resumes as it does after any restart, and so does its successor if it dies.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Decides whether the syncer's options or a learner ask for another length of a run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from hf_diloco.core.settings import SyncerConfig

@@ -1,7 +1,5 @@
 """Checks that the parameters or the checkpoint of a joining learner belong to the run's history."""
 
-from __future__ import annotations
-
 from hf_diloco.protocol.ancestry import Ancestry, Relation
 from hf_diloco.protocol.messages import Hello, Refused
 from hf_diloco.storage.run_spec import RunSpec

@@ -3,18 +3,15 @@
 A merge is published only once it is in the journal of its shard, so no published merge is ever among them.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from enum import Enum
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from hf_diloco.storage.files import RETRY_SECONDS, NotWrittenError, lacks_room
 from hf_diloco.storage.status_file import DISK_WAIT, Status, WaitStatus
 from hf_diloco.storage.tape import Tape
 
-_Result = TypeVar("_Result")
 Wait = Callable[[Callable[[], bool]], None]  # keeps the status current until a condition holds
 
 
@@ -78,7 +75,7 @@ class PendingWrites:
             self._failures[write] = previous._replace(error=error)
             self._tape.make_room(error)
 
-    def retry(self, write: Write, attempt: Callable[[], _Result], wait: Wait) -> _Result:
+    def retry[Result](self, write: Write, attempt: Callable[[], Result], wait: Wait) -> Result:
         """Repeat a write while it lacks room.
 
         Raises:

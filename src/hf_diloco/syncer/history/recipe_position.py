@@ -1,7 +1,5 @@
 """Finds the recipe's batch and step in a stored run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from hf_diloco.protocol.length import Count, WorkDone

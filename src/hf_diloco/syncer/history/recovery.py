@@ -1,7 +1,5 @@
 """Restores the global parameters on every shard when the coordinator restarts."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Restores a run from its mirror into a run directory that has no checkpoint."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

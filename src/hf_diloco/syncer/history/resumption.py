@@ -1,7 +1,5 @@
 """Decides from which checkpoint, and with which settings, a syncer continues the run in its directory."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json
@@ -150,7 +148,7 @@ class Resumption:
         """Return the ``--total-steps`` of the previous syncer, if any."""
         try:
             return json.loads(self._directory.config.read_bytes()).get("total_steps")
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def _resize(self, saved: SavedRun) -> RunSpec | None:

@@ -6,8 +6,6 @@ reason for any loss of more than two merge intervals. If the checkpoint was merg
 keeps a copy of it in `_gone-back/` in its output directory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Follows a spike of the training loss until it has passed, and chooses the checkpoint that would undo it."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Mapping

@@ -8,8 +8,6 @@ A *stage* begins with the first process that starts after a rollback, a branch o
 script for those, so the run takes some settings from that process, and compares all later ones with it.
 """
 
-from __future__ import annotations
-
 import enum
 import logging
 from collections.abc import Iterator, Mapping

@@ -11,8 +11,6 @@ Edited trained parameters are stored like frozen ones, and take precedence in an
 records them, so a run that is extended or branched continues without those edits.
 """
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from hf_diloco import timebase as time

@@ -1,7 +1,5 @@
 """Receives, journals and serves the auxiliary state. The package `protocol.syncer.auxiliary` decides on it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 import torch

@@ -5,8 +5,6 @@ a whole tensor of a file, because a learner could guess unknown weights from the
 see the warning, so whatever concerns this host's files goes only to the log.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -5,8 +5,6 @@ learner has completed a step and knows its size. If the learner disconnects befo
 next one takes its place. Choosing the first to complete a step instead would favor the one with the smallest batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from hf_diloco.core.quality_warnings import LARGE_BATCH_RISK, is_batch_too_large

@@ -1,7 +1,5 @@
 """Finds the ways in which a learner's training data would spoil the run's epochs or its held-out data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from hf_diloco.data.leases.declaration import OWN_DATA, declaration_hint

@@ -1,7 +1,5 @@
 """The record of one way in which a learner's script differs from the run. :mod:`.admission` decides what follows."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 from hf_diloco.protocol.traits import TraitKind

@@ -1,7 +1,5 @@
 """Schedules evaluations of the global model (``--eval-every``)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from hf_diloco import timebase as time

@@ -3,8 +3,6 @@
 ``hf-diloco evict`` and the syncer both write these files, so an eviction needs no connection and survives a restart.
 """
 
-from __future__ import annotations
-
 import logging
 import shlex
 from pathlib import Path

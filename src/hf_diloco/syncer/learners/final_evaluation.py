@@ -6,8 +6,6 @@
 4. Its answer names the digests of what it evaluated, so the loss of another model is never taken for the saved one's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum, auto
 

@@ -1,7 +1,5 @@
 """Downloads public files from the Hub. A learner names them, so the operator's login is never sent."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """Collects the work of a run for the state machine, and estimates how the run will go on."""
 
-from __future__ import annotations
-
 import math
 
 from hf_diloco.protocol.length import Count, LoopSteps, Unit, WorkDone

@@ -1,7 +1,5 @@
 """Finds the differences between a learner's model, tokenizer and libraries and those of the run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import get_args

@@ -1,12 +1,9 @@
 """Shares the progress of a run with its learners, whose schedules and last steps follow from it."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import TypeVar
 
 from hf_diloco import timebase as time
 from hf_diloco.links.base import SyncerLinks
@@ -33,7 +30,6 @@ from hf_diloco.syncer.status.accounting import Ledger
 _MAX_SETTING_WARNINGS = 4
 _MAX_WARNINGS = 1000
 _MAX_UNSCALED_GROWTH = 1.5
-_Report = TypeVar("_Report", ms.Hello, ms.Progress)
 
 
 class SharedProgress:
@@ -146,7 +142,7 @@ class SharedProgress:
                 [learner_id],
             )
 
-    def on_run_clock(self, learner_id: int, message: _Report) -> _Report:
+    def on_run_clock[Report: (ms.Hello, ms.Progress)](self, learner_id: int, message: Report) -> Report:
         """Return a message with the run's step in place of that of a learner which has yet to set its clock back."""
         if self._schedules.is_ahead(learner_id):
             return replace(message, global_step=min(message.global_step, self._view.outer_step))

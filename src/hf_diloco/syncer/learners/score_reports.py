@@ -1,7 +1,5 @@
 """Passes the learners' evaluations to the catalog and the tape, announces the best, and waits for the last."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A checkpoint restores the peak rate and the weight decay, whatever the script as
 therefore compared too, so that an edited script gets the same answer with and without a checkpoint.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

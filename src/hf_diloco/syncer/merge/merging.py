@@ -1,7 +1,5 @@
 """Executes merges. The same implementation is used for training, simulation and replay."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Collection, Mapping

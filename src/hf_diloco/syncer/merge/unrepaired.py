@@ -1,7 +1,5 @@
 """Warns if a run is stopped before training has repaired an average of models that were long apart."""
 
-from __future__ import annotations
-
 import shlex
 
 from hf_diloco.protocol.syncer.view import RoundsView

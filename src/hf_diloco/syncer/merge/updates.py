@@ -1,7 +1,5 @@
 """Coordinator-side merge logic: validates update metadata and commits merges to the event tape."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence

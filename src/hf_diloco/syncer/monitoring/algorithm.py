@@ -1,7 +1,5 @@
 """Tells the user which algorithm the settings of a run select."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from hf_diloco.algorithm.rules import rule_of

@@ -1,7 +1,5 @@
 """Turns the successive statuses of a run into curves, as Trainer would draw them on one machine."""
 
-from __future__ import annotations
-
 import statistics
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Says what can be deleted from the directory of a finished run."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections import Counter

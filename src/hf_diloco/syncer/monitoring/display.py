@@ -1,7 +1,5 @@
 """Displays the run status as a live table on a terminal, or as plain lines otherwise."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Formats the status of a run as text. Avoids heavy imports so that `hf-diloco status` starts quickly."""
 
-from __future__ import annotations
-
 import datetime
 import math
 import os

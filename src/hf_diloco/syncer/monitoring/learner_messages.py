@@ -1,7 +1,5 @@
 """Finds the warnings and notices of hf-diloco in the logs of learners, so that they reach the terminal."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

@@ -1,7 +1,5 @@
 """Names the numbers in the status of a run, and serves them to Prometheus."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import get_args, get_type_hints

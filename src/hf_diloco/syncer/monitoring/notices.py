@@ -1,7 +1,5 @@
 """Converts new events on the event tape into messages for the user."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

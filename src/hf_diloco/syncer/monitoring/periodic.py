@@ -1,7 +1,5 @@
 """Decides when a status is printed to a file or pipe, and which of its lines."""
 
-from __future__ import annotations
-
 import math
 import time
 

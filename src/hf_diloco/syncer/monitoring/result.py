@@ -1,7 +1,5 @@
 """Describes the result of a run that has finished or was stopped: how good its model is, and where the time went."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reads and prints the status of a run. Avoids importing typer to keep startup fast."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shlex

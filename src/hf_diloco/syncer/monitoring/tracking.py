@@ -1,7 +1,5 @@
 """Logs the curves of a run to Accelerate's experiment trackers, for ``--report-to``."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Explains why much of the learners' work does not reach the global model."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hf_diloco.protocol.discard_reason import DiscardReason

@@ -1,7 +1,5 @@
 """Checks the shard count, memory and disk space before anything is allocated or written."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

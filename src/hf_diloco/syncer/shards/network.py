@@ -1,7 +1,5 @@
 """Connects a shard to the coordinator and to learners over the network."""
 
-from __future__ import annotations
-
 import ipaddress
 import secrets
 import socket

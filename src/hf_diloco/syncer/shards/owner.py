@@ -1,7 +1,5 @@
 """Executes the coordinator's merge commands on one syncer shard and writes the results to the journal."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import deque

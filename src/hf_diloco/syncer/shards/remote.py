@@ -1,7 +1,5 @@
 """Manages the coordinator's connections to the other syncer shards."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import secrets

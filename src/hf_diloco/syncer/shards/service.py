@@ -1,7 +1,5 @@
 """Main loop of a non-coordinator syncer shard."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import queue

@@ -1,7 +1,5 @@
 """Stores the checkpoints, run ID and shard index of a non-coordinator shard on disk."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 from collections.abc import Iterable, Mapping

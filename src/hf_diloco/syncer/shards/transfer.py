@@ -1,7 +1,5 @@
 """Copies fragment files between the coordinator and a shard, one bounded chunk at a time."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds the resource that limits the merge rate."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict, deque
 from typing import Literal, NamedTuple

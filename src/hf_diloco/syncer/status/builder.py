@@ -4,8 +4,6 @@ To add a field, declare it in ``storage/status_file.py`` and set it here. It the
 is a number, in the metrics. ``syncer/monitoring/formatting.py`` decides what the terminal shows.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

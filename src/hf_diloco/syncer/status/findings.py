@@ -1,7 +1,5 @@
 """Says whether a run paid off. The summary and the report both show these lines."""
 
-from __future__ import annotations
-
 from hf_diloco.core.quality_warnings import few_merges_warning, large_batch_warning, outdated_tensors_warning
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE

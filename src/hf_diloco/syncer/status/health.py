@@ -1,7 +1,5 @@
 """Warns the operator when learners keep missing merges, and when the global model's loss spikes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Names what went wrong while nobody watched a run. The summary and the report both show these lines."""
 
-from __future__ import annotations
-
 from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.storage.resume_command import RunCommands

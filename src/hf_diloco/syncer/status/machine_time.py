@@ -1,7 +1,5 @@
 """Says where the time of a run's machines went. The summary and the report both show it."""
 
-from __future__ import annotations
-
 import statistics
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Puts the catalog's scores and offers into the status."""
 
-from __future__ import annotations
-
 from hf_diloco.storage.catalog.catalog import Catalog, Offer
 from hf_diloco.storage.catalog.scores import NUM_RECENT
 from hf_diloco.storage.checkpoint import step_name

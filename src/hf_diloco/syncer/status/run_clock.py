@@ -4,8 +4,6 @@ The measurement is stored in ``clock.json``, which the mirror has too, and which
 wall-clock time, so the next syncer can count the outage, and the file only changes when the run starts, grows or stops.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Sequence
@@ -57,7 +55,7 @@ class RunClock:
         """Continue the stored measurement. If its file is missing or damaged, the ``previous`` status serves."""
         try:
             stored = msgspec.json.decode(self._path.read_bytes(), type=_Reading)
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             stored = _Reading(
                 seconds=previous.run_seconds or 0.0,
                 saving_seconds=previous.saving_seconds,

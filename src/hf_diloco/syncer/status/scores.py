@@ -1,7 +1,5 @@
 """Describes the scripts' own evaluations for the status, the summary, the report and the model card."""
 
-from __future__ import annotations
-
 import math
 import os
 import shlex

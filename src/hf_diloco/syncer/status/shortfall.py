@@ -1,7 +1,5 @@
 """Decides whether a finished run has trained less than was planned, and says how to make up for it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple

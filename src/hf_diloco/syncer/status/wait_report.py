@@ -1,7 +1,5 @@
 """Shows what a run waits for on the tape, in the status, and to the learners that wait with it."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Disk faults for chaos tests. They affect only the syncer and run directory under test."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

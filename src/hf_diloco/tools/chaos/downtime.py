@@ -1,7 +1,5 @@
 """Measures learner and syncer downtime in a chaos test. Times are in seconds since the start of the tape."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple

@@ -9,8 +9,6 @@ broken_checkpoint  The syncer is killed, and its latest checkpoint is corrupted.
 The other kinds are network faults; see :mod:`hf_diloco.tools.chaos.network`.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

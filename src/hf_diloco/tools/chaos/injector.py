@@ -1,7 +1,5 @@
 """Injects faults into a running job and reverts them."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import time

@@ -12,8 +12,6 @@ drop     Each connection loses 3,000 bytes in each direction.
 Creating the namespace requires root or unprivileged user namespaces. This module must only import the standard library.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

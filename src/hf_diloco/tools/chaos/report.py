@@ -26,8 +26,6 @@
   cost only the time in which learners were paused or being restarted.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence

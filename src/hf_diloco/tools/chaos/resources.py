@@ -1,7 +1,5 @@
 """Measures the CPU use of a chaos test and looks for leaked descriptors, shared memory and processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -4,8 +4,6 @@ Each step takes at least ``--step_seconds``. Otherwise a killed learner would fr
 the measured goodput.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Builds the Plotly charts for the HTML report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain
 from typing import Any

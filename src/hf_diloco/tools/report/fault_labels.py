@@ -1,7 +1,5 @@
 """Describes the faults of a run in a few words, for the labels of a chart."""
 
-from __future__ import annotations
-
 from hf_diloco.tools.report.timeline import Incident, IncidentKind
 
 # Faults are stored under the roles by which the helper processes are named.

@@ -1,7 +1,5 @@
 """Renders the self-contained HTML page for `hf-diloco report`."""
 
-from __future__ import annotations
-
 import datetime
 import math
 from collections.abc import Iterable, Sequence
@@ -38,7 +36,7 @@ def page(timeline: Timeline, title: str) -> str:
         "syncer network traffic": short(timeline.bytes_received + timeline.bytes_sent) + "B",
     }
     state = "finished" if timeline.has_finished else "not finished"
-    began = datetime.datetime.fromtimestamp(timeline.began_at or 0, datetime.timezone.utc)
+    began = datetime.datetime.fromtimestamp(timeline.began_at or 0, datetime.UTC)
     when = f"· started {began:%Y-%m-%d %H:%M} UTC" if timeline.began_at else "· simulated"
     if timeline.stopped_seconds >= 1:
         when = f"· stopped for {clock(timeline.stopped_seconds)} {when}"

@@ -1,14 +1,12 @@
 """Reconstructs the timeline of a run from its event tape."""
 
-from __future__ import annotations
-
 import datetime
 import math
 import statistics
 from array import array
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import StrEnum
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -30,7 +28,7 @@ from hf_diloco.syncer.status.shortfall import shortfall_lines
 MAX_SAMPLES = 4096  # merges that a timeline keeps, which is several for each point of a chart
 
 
-class IncidentKind(str, Enum):
+class IncidentKind(StrEnum):
     """The type of an incident. Its value is the text shown in the report."""
 
     DIED = "died"

@@ -1,7 +1,5 @@
 """Configuration of a simulated cluster."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

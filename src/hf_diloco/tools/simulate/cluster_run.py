@@ -5,8 +5,6 @@ whenever its hardware is available. The tests in ``tests/tools/simulate`` verify
 protocol.
 """
 
-from __future__ import annotations
-
 import bisect
 import heapq
 import itertools

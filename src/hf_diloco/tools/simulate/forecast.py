@@ -3,8 +3,6 @@
 `benchmarks/planning/traffic.py` compares the predictions with virtual runs.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ All learners have the base model, and share the data. `benchmarks/network/whole_
 compares the estimates with simulated runs.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from hf_diloco.protocol.link_meter import NUM_PROBES, probe_bytes

@@ -1,7 +1,5 @@
 """Estimates the CPU time of merges from reference timings, for `hf-diloco plan` and for virtual runs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

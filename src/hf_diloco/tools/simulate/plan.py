@@ -4,8 +4,6 @@ The estimates use the same fragment layout, merge schedule, link policy and flow
 `benchmarks/planning/plan.py` compares them with measurements.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence

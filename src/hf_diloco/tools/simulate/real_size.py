@@ -1,7 +1,5 @@
 """Lets a small model in a virtual run stand for a large one on accelerators."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from hf_diloco.core.settings import require

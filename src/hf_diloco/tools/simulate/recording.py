@@ -1,7 +1,5 @@
 """Parses an event tape into the operations that each learner process must perform during a replay."""
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterable

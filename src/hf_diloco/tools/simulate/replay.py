@@ -5,8 +5,6 @@ event, and is resumed once that event has been reproduced. Unless the tape was s
 verified against its recorded digest.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable

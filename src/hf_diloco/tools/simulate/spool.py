@@ -1,19 +1,16 @@
 """Sorted queues in a temporary file, so that a replay's memory does not depend on the length of the tape."""
 
-from __future__ import annotations
-
 import itertools
 import sqlite3
 import weakref
 from collections import deque
 from collections.abc import Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
 from hf_diloco.errors import DiLoCoError
 
-Item = TypeVar("Item")
 Key = tuple[int, int, int]
 _BATCH_SIZE = 4  # items that a queue keeps in memory
 
@@ -39,7 +36,7 @@ class Spool:
             raise DiLoCoError(f"The tape cannot be sorted: {error}. Set TMPDIR to a disk with more space.") from error
 
 
-class SpooledQueue(Generic[Item]):
+class SpooledQueue[Item]:
     """A queue that returns its items in the order of their keys. Add all items before taking the first."""
 
     def __init__(self, spool: Spool, number: int, kind: Any) -> None:

@@ -1,7 +1,5 @@
 """Chooses the cores and the hosts of the syncer that `hf-diloco plan` recommends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from hf_diloco.core.settings import MAX_SYNCER_SHARDS

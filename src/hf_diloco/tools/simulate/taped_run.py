@@ -1,7 +1,5 @@
 """Simulates a cluster that runs the real synchronization protocol, and writes the resulting event tape."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator

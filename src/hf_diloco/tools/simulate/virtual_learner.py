@@ -1,7 +1,5 @@
 """A learner in virtual time: the real ``Exchange`` and data client, driven by events instead of a training loop."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace

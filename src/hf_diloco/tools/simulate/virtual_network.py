@@ -1,7 +1,5 @@
 """The clock and the links of a run in virtual time."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Exchanges the optimizer summary of a learner in virtual time, with the arithmetic and the messages of a real one."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ Inner steps and message delivery advance the clock, and so do copies and merges 
 Runs with the same arguments are bitwise identical.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

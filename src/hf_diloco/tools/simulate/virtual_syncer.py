@@ -1,7 +1,5 @@
 """The real coordinator of a run, with a tape and a journal that cost no time."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import threading

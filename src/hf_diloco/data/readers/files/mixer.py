@@ -5,8 +5,6 @@ shuffle buffer. If a reader fails, another one preprocesses the file again up to
 continues there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any

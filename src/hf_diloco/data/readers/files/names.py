@@ -1,7 +1,5 @@
 """Identifies the files of a stream independently of each other, so that files can be added and removed."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Reads the leased examples of one file, and retries after errors."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from dataclasses import dataclass, field

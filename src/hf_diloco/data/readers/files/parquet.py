@@ -4,8 +4,6 @@
 keeps several files open for hours, so this module yields the same rows from a reader that works only on demand.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Sequence
 from copy import copy

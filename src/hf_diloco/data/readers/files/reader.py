@@ -1,7 +1,5 @@
 """Loads the batches of one rank from the files of a stream that are leased to it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Reads a remote file without fetching any of it twice."""
 
-from __future__ import annotations
-
 import io
 import time
 from typing import Any

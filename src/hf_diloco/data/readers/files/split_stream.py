@@ -6,8 +6,6 @@ shortest file, and neither names the files. This module therefore inspects the s
 that it does not know.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy

@@ -1,7 +1,5 @@
 """Opens the files of a stream directly, with the credentials and retries of its ``datasets`` builder."""
 
-from __future__ import annotations
-
 import sys
 from typing import IO, Any
 

@@ -5,8 +5,6 @@ consecutive rows fail, or the error cannot be traced to a row, as in an `async` 
 unreadable.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Reads the windows that one reader holds of one source, and keeps their files open from one window to the next."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Decides whether a learner divides its device batch, and says so."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

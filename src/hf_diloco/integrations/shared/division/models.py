@@ -1,7 +1,5 @@
 """Recognizes the models whose type shows how they treat the examples of a batch."""
 
-from __future__ import annotations
-
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 

@@ -6,8 +6,6 @@ others even through a term whose weight or margin is 0 at the moment. Neither pa
 gradient. They cost a few copies of those outputs, so the logits of a language model are taken on trust.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from enum import Enum, auto

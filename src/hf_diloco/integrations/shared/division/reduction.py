@@ -1,7 +1,5 @@
 """Reads from the autograd graph how a loss was reduced to one number. Nothing here waits for the device."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from torch import Tensor

@@ -3,8 +3,6 @@
 Counts of labels stay on their device, so nothing waits for it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Saves a diffusers model's configuration, and records the file and tensor names that diffusers expects."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import replace

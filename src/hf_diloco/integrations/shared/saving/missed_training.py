@@ -8,8 +8,6 @@ as a moving average, keeps a part of the initial ones. That part is measured on 
 An average of this process's own steps has only the first term. Edits such as pruning are not measured.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Mapping
 from typing import Any

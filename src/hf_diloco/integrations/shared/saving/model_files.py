@@ -1,7 +1,5 @@
 """Collects the non-weight files of a model, such as its configuration and tokenizer, for export."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import json

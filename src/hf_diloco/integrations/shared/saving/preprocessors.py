@@ -1,8 +1,5 @@
 """Finds the tokenizer or processor of a script that passed no ``processing_class``, or only a part of it."""
 
-from __future__ import annotations
-
-import inspect
 import logging
 import sys
 import traceback

@@ -1,7 +1,5 @@
 """Saves a learner's progress when the run rejects it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Every saved file has a priority (for example, global models rank above local one
 its directory. Files are replaced atomically, and are never overwritten by a lower-priority save from the same run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import filecmp
 import logging
@@ -190,7 +188,7 @@ def _key(name: str) -> str:
 def _read_record(directory: Path) -> dict[str, _Entry]:
     try:
         return msgspec.json.decode((directory / RECORD).read_bytes(), type=dict[str, _Entry])
-    except (FileNotFoundError, msgspec.DecodeError):
+    except FileNotFoundError, msgspec.DecodeError:
         return {}
 
 

@@ -5,8 +5,6 @@ precedence, then the final one, and then the latest local one. A model of lower 
 instead. Files that the script writes with `open` or `torch.save` have no such protection.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os
@@ -15,7 +13,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from torch import nn
 from transformers import FeatureExtractionMixin, PreTrainedModel, PreTrainedTokenizerBase, ProcessorMixin
@@ -26,7 +24,6 @@ from hf_diloco.integrations.shared.saving.missed_training import Weights
 from hf_diloco.integrations.shared.saving.results import Result, staged
 from hf_diloco.processes import lifecycle
 
-_T = TypeVar("_T")
 _SAVERS = (PreTrainedModel, PreTrainedTokenizerBase, ImageProcessingMixin, FeatureExtractionMixin, ProcessorMixin)
 
 _guards: weakref.WeakKeyDictionary[SaveGuard, None] = weakref.WeakKeyDictionary()  # in order of creation
@@ -103,7 +100,7 @@ class SaveGuard:
             _override(next(base for base in kind.__mro__ if "save_pretrained" in vars(base)))
         _guards[self] = None
 
-    def save(self, write: Callable[[Any], _T], directory: Any, weights: Weights, *, on_all_ranks: bool = False) -> _T:
+    def save[T](self, write: Callable[[Any], T], directory: Any, weights: Weights, *, on_all_ranks: bool = False) -> T:
         """Let ``write`` save ``weights`` to ``directory``, or to a staging directory if other learners may save there.
 
         Set ``on_all_ranks`` if ``write`` may create the same files on every rank, as PEFT's ``save_pretrained`` does.

@@ -1,7 +1,5 @@
 """Saves a Sentence Transformers model without its weights, and records the paths of the omitted weight files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial

@@ -4,8 +4,6 @@ Pruning, clipping, scaling and rounding keep the order of the values that they c
 keeps their singular vectors. The weights of another step keep neither.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

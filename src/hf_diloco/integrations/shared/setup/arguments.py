@@ -1,7 +1,5 @@
 """Validates the arguments of ``DiLoCo`` and ``DiLoCoCallback``."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Mapping
 from numbers import Integral

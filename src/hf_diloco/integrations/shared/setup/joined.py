@@ -1,7 +1,5 @@
 """Tracks whether this process has joined a run, and runs cleanup callbacks when it does."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import ExitStack
 

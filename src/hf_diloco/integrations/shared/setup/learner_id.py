@@ -4,8 +4,6 @@ Rank 0 asks the syncer when the script first needs the id, and passes it on to t
 have a process group, because scripts look for their checkpoints early.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

@@ -5,8 +5,6 @@ training should run locally. Only the statements after the current one are read,
 functions and classes that they name. ``--attach`` overrides the prediction.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import inspect

@@ -58,7 +58,7 @@ class RankStore(NamedTuple):
         try:
             store = self._connect()
             return store.get(key).decode() if store.check([key]) else None
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             return None
 
     def publish(self, key: str, text: str) -> None:
@@ -76,7 +76,7 @@ class RankStore(NamedTuple):
             store = self._connect()
             store.set(key, text)
             return store.check([key])
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             return False
 
     def _connect(self) -> TCPStore:

@@ -1,7 +1,5 @@
 """Errors and notices for scripts that train without joining the run."""
 
-from __future__ import annotations
-
 from typing import Any, NoReturn
 
 from hf_diloco.integrations.shared.setup import lookahead

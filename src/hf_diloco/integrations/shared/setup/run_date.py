@@ -6,8 +6,6 @@ script prepares its data before it joins, so the date is read from the syncer's 
 Only rank 0 must be able to reach the syncer, and it passes the date on to the other ranks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging
@@ -152,7 +150,7 @@ def _fetch_date(plugin: DiLoCoPlugin) -> str:
             if (text := _ask_syncer(plugin)) is not None:
                 return text
             answered_at = time.monotonic()  # The syncer is still loading its run.
-        except (ConfigError, JoinError):
+        except ConfigError, JoinError:
             raise
         except (OSError, EOFError, ValueError) as error:
             if time.monotonic() - answered_at >= plugin.join_timeout_seconds:

@@ -1,7 +1,5 @@
 """Parses the source of a user's script. A source that is missing or has changed gives an empty tree."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import warnings
@@ -14,7 +12,7 @@ def parse(text: str) -> ast.AST:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # Python reported them when it compiled the file.
             return ast.parse(text)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return ast.parse("")
 
 
@@ -22,7 +20,7 @@ def tree_of(definition: ModuleType | FunctionType) -> ast.AST:
     """Return the syntax tree of a module or a function."""
     try:
         text = inspect.getsource(definition)
-    except (OSError, TypeError):
+    except OSError, TypeError:
         text = ""
     return parse(f"if True:\n{text}" if text.startswith((" ", "\t")) else text)
 

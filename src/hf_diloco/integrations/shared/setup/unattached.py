@@ -1,7 +1,5 @@
 """Warns if a script has a syncer's address, but trains without passing the callback or attaching the plugin."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """Warns about ``HF_DILOCO_*`` variables that have no effect, so that no script trains alone by accident."""
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import functools

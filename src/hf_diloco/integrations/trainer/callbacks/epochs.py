@@ -1,7 +1,5 @@
 """Reports epochs to Trainer callbacks based on the combined progress of all learners."""
 
-from __future__ import annotations
-
 import math
 
 from hf_diloco.integrations.shared.membership import Membership

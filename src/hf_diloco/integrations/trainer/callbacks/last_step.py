@@ -3,8 +3,6 @@
 Their edits reach the syncer as an amendment. See :mod:`hf_diloco.syncer.learners.amendments`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Finds the parts of the global model that lack a step, because each fragment is merged at a step of its own."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from hf_diloco.core.fragments import Fragment

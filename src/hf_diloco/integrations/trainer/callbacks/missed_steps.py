@@ -14,8 +14,6 @@ same holds for what it writes into trained weights in ``on_train_begin``, or in 
 0. The rest of step 0 is exempt: every callback sees it, also one that must mask pruned weights at each step.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Set

@@ -10,8 +10,6 @@ A change is also kept if it is no larger than all that this process has trained,
 steps. That holds for an average of the latest steps, and for a small correction after each step.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 

@@ -1,7 +1,5 @@
 """Warns if what a Trainer script schedules by its own steps cannot follow the run."""
 
-from __future__ import annotations
-
 import logging
 import weakref
 

@@ -4,8 +4,6 @@ The callback's own code for that end does not run, because it would overwrite th
 source shows which attributes it would have assigned, and whether it would have stopped a profiler.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 from collections.abc import Iterator

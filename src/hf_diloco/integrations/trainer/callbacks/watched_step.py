@@ -1,7 +1,5 @@
 """A step count that notes the numbers with which a callback compares it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from numbers import Real

@@ -4,8 +4,6 @@ A restarted learner continues the run without ``resume_from_checkpoint``, or fro
 best one. Trainer would then select a new best model, and ``save_total_limit`` would delete the earlier one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """Utilities for finding, loading and saving the Trainer checkpoints of a learner."""
 
-from __future__ import annotations
-
 import json
 import logging
 import warnings

@@ -94,7 +94,7 @@ def read_state(checkpoint: Path) -> dict[str, Any]:
     """Return Trainer's state in a checkpoint. It is empty if that is incomplete, or another node has moved it."""
     try:
         return dict(json.loads((checkpoint / TRAINER_STATE).read_bytes()))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 
@@ -116,7 +116,7 @@ def newest_checkpoint(directory: Path, *, written_after_ns: int = -1) -> str | N
         try:
             if isinstance(json.loads(state.read_bytes()), dict) and state.stat().st_mtime_ns > written_after_ns:
                 found.append((int(checkpoint.name.rpartition("-")[2]), checkpoint))
-        except (OSError, ValueError):  # the learner was killed while saving, or the name has no step
+        except OSError, ValueError:  # the learner was killed while saving, or the name has no step
             continue
     return str(max(found)[1]) if found else None
 

@@ -1,7 +1,5 @@
 """Recognizes a script that refuses an ``output_dir`` which is not empty, as the examples of Transformers 4 do."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from types import ModuleType

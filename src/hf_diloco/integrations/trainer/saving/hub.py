@@ -12,8 +12,6 @@ waits for that upload and then replaces it. With `push_to_hub(blocking=False)` i
 arrive in either order.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import logging
@@ -144,6 +142,6 @@ def _is_better_than_claim(path: Path, result: Result) -> bool:
     """Return whether a learner of the same run has claimed an upload with a model that ranks below ``result``."""
     try:
         run_key, priority = msgspec.json.decode(path.read_bytes(), type=tuple[str, Priority])
-    except (FileNotFoundError, msgspec.DecodeError):
+    except FileNotFoundError, msgspec.DecodeError:
         return False
     return bool(run_key == result.run_key and priority < result.priority)

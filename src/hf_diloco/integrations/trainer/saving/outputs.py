@@ -10,8 +10,6 @@ model. If `output_dir` already has a different file of that name, the original i
 an earlier model, such as `config.json`, are replaced without a backup.
 """
 
-from __future__ import annotations
-
 import atexit
 import time
 import weakref

@@ -4,8 +4,6 @@ During training, a learner sends only state whose steps are merged. The state af
 updates of that step, so it is held here until the learner leaves or the model is saved. It is accepted if they were.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

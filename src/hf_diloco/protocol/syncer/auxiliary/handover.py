@@ -4,8 +4,6 @@ It takes the run's, because steps that the run has rejected or undone may have s
 tensors of which the run has no recent value. Replacing an EMA copy with its initial value would lose all of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

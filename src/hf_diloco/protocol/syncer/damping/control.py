@@ -10,8 +10,6 @@ interval by up to a third. If that is not enough, the run is neither whitened no
 damper.py applies both decisions, and adds the conditions on the learners.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Collection

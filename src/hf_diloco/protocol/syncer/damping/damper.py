@@ -15,8 +15,6 @@ Damping also needs these:
 algorithm/rules/default.py has the equations.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import dataclass

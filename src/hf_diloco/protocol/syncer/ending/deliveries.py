@@ -10,8 +10,6 @@ then gets no data, and nothing waits for it. It takes part again if its link imp
 The estimates are in delivery_times.py.
 """
 
-from __future__ import annotations
-
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Send, Stop
 from hf_diloco.protocol.schedule import NEGLIGIBLE_SHARE

@@ -1,7 +1,5 @@
 """Estimates when the last updates of each learner would arrive, and what the others could train until then."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ when its step ends, so its delivery begins once the others have had the time to 
 no further wait. The usual rounds continue meanwhile.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A scheduler's length can count optimizer steps or batches. The run takes the lon
 at the end of the shorter one. If their scripts end there, they save the global model, and the run is complete.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from hf_diloco.protocol.messages import AllMerged, MayEnd, Send, Version

@@ -1,10 +1,8 @@
 """Logic for ending a run: stop the learners, run the final merges, save the model and let the learners exit."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
-from enum import Enum, auto
+from enum import Enum, StrEnum, auto
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.length import Unit
@@ -20,7 +18,7 @@ _MAX_SLOWDOWN = 3  # of a learner that may take its last steps after another has
 _NOISE_SECONDS = 2.0  # a busy host can prolong any step to this
 
 
-class RunPhase(str, Enum):
+class RunPhase(StrEnum):
     """How far a run is from its end."""
 
     TRAINING = "training"

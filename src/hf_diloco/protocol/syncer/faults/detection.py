@@ -22,8 +22,6 @@ checkpoint nor from the run's summary can take steps that are several times as l
 readers of a new dataset, whose summary describes other data.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 import sys

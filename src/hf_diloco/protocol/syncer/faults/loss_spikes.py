@@ -4,8 +4,6 @@ The usual loss belongs to the data, so a new learner continues the history of an
 is none, or the run does not distribute its data, the learner continues a history whose level matches its own loss.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import defaultdict, deque

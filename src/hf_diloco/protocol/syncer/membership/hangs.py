@@ -1,7 +1,5 @@
 """Names the learners that are connected but have stopped making progress."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ Such a learner is never absent for long, so no timeout would release its data or
 learner that cannot help, it gets no data and nothing waits for it, until a connection lasts or the others leave.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hf_diloco.protocol.syncer.membership.members import IDLE_SECONDS, IDLE_STEPS, Member

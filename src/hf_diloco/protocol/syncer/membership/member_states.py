@@ -5,8 +5,6 @@ finished to a restarted syncer that has not yet told it to start. A new process,
 left, begins with new states.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from hf_diloco.protocol.discard_reason import DiscardReason

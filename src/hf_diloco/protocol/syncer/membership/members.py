@@ -1,7 +1,5 @@
 """The syncer's state for each learner."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Measures how many of the training learners take part in merges, and why the others miss them. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Adds learners to a run and removes them, and remembers which of their updates are merged."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ the same data. Slow links are given up only if one machine that stays is as fast
 never displaces more work than it brings. A learner that is kept stays so unless its own link gets much slower.
 """
 
-from __future__ import annotations
-
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Goodbye, Notice, Send
 from hf_diloco.protocol.syncer.ending.delivery_times import DeliveryTimes

@@ -1,7 +1,5 @@
 """Holds back the first learners until the expected ones have the initial parameters, or a timeout expires."""
 
-from __future__ import annotations
-
 import math
 
 from hf_diloco.core.settings import SyncerConfig

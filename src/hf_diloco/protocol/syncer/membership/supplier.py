@@ -1,7 +1,5 @@
 """Chooses the learner that uploads the initial parameters of a new run."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ arrives. The fragment's shard therefore keeps the parameters that such an averag
 still send a distance from them or from an earlier version.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Matches each update to the request that it answers, and decides whether it may join a round."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from hf_diloco.core.settings import SyncerConfig

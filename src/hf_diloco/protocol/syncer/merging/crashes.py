@@ -5,8 +5,6 @@ learners with the shares s of the combined speed have crashed in n global steps,
 work. The links and the copies still limit the interval, as they do early in a run.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

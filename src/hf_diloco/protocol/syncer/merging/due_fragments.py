@@ -6,8 +6,6 @@ use t/48 with several learners. These extra merges wait for learners that are st
 one, so they are usually at least two steps apart.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -17,8 +17,6 @@ A round also closes without everyone in these cases:
   for one step than the others have left. See departures.py.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ The run keeps the model that reached the syncer first, and resets the other lear
 model with several times the tokens replaces the global one instead. All fragments of a model share one decision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Literal, NamedTuple

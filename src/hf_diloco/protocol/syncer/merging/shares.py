@@ -9,8 +9,6 @@ Either way, it is weighed against the work that was merged meanwhile, whether or
 This module measures the work. The equations are in algorithm/weighting.py and algorithm/divergence.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from hf_diloco.algorithm.divergence import share_of_diverged

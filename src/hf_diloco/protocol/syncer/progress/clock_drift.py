@@ -1,7 +1,5 @@
 """Measures how far the global step is ahead of every learner's own count of steps."""
 
-from __future__ import annotations
-
 from hf_diloco.protocol.syncer.membership.members import Member, Members
 
 

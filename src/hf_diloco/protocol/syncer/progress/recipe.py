@@ -1,7 +1,5 @@
 """Divides the batch of a recipe among the learners that are working. algorithm/batch_scaling.py has the equations."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

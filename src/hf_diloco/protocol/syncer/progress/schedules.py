@@ -1,7 +1,5 @@
 """Keeps each learner's :class:`~hf_diloco.protocol.schedule.Schedule` in line with the run."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Measures how much work each learner does, and how much they do together."""
 
-from __future__ import annotations
-
 import statistics
 from collections import deque
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """What the syncer's state machine knows about the length and the data of a run."""
 
-from __future__ import annotations
-
 import sys
 
 from hf_diloco.protocol.length import RunLength, Tokens, WorkDone

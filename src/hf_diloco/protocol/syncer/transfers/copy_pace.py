@@ -4,8 +4,6 @@ The fastest learners set the shortest merge interval. One that cannot copy the m
 fewer merges, like one with a slow upload: it is asked ahead of time, and no round waits for it.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Sequence
 

@@ -10,8 +10,6 @@ A learner that joins with other weights, such as a periodic checkpoint's, first 
 lagging learner's link has room to spare, it receives one exact fragment in each interval until it has caught up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 

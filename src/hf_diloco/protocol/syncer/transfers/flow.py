@@ -4,8 +4,6 @@ A learner needs about 10 bytes per parameter for each fragment in transit. Witho
 transit at the start and end of a run and after a pause for evaluation. The limit does not apply to small fragments.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Sequence
 

@@ -9,8 +9,6 @@ takes part in fewer merges, and one with a slower download lags (see downloads.p
 interval of the others.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Collection, Mapping

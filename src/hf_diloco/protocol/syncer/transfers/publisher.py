@@ -1,7 +1,5 @@
 """Sends the current version of each fragment to the learners that lack it. downloads.py chooses the format."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

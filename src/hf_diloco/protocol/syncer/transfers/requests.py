@@ -1,7 +1,5 @@
 """Requests updates from learners, each in the format and at the time that its link allows."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Keeps the link plan up to date with the measurements, and tracks when each learner's link is free."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterable, Sequence
