@@ -1,6 +1,6 @@
-# An image for syncers and learners. The base needs Python 3.10 or later with pip. If it has PyTorch, that is kept.
+# An image for syncers and learners. The base needs Python 3.14 or later with pip. If it has PyTorch, that is kept.
 #   docker build -t hf-diloco --build-arg PACKAGES="trl peft s3fs" .
-ARG BASE_IMAGE=python:3.12-slim
+ARG BASE_IMAGE=python:3.14-slim
 FROM ${BASE_IMAGE}
 
 # Further packages for pip, such as those of your script or of a mirror's storage.

@@ -1,5 +1,6 @@
 """Global test setup: checks that every test has a marker and leaves no process behind."""
 
+import atexit
 import contextlib
 import gc
 import logging
@@ -54,6 +55,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_collection_finish() -> None:
     """Exclude imported modules from garbage collection, which would otherwise slow down short training runs."""
     gc.freeze()
+    atexit.register(gc.unfreeze)  # Triton reports objects that are not collected at the exit as leaks
 
 
 def _end_unused_helpers() -> None:

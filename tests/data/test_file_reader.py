@@ -409,7 +409,9 @@ def test_only_workers_may_start_the_threads_of_a_tokenizer(monkeypatch, value):
     monkeypatch.delenv(name, raising=False)
     if value:
         monkeypatch.setenv(name, value)
-    source = describe(generated(files=[0]).map(tokenize), collate=collate, num_workers=1)
+    source = describe(
+        generated(files=[0]).map(tokenize), collate=collate, num_workers=1, multiprocessing_context="fork"
+    )
     reader, in_worker = read_sequentially(source, DataPlan(source.spec), (0, 10))
     reader.close()
     assert (in_this_process, set(in_worker), os.environ.get(name)) == ({"false"}, {value}, value)

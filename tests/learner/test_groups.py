@@ -6,7 +6,6 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from hf_diloco.errors import UnsupportedError
 from hf_diloco.learner.ranks.groups import choose_interface, new_gloo_group
 
 pytestmark = pytest.mark.fast
@@ -38,21 +37,5 @@ def test_timeout_is_inherited_from_default_group_with_lower_bound(minutes, expec
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=timedelta(minutes=minutes))
     try:
         assert new_gloo_group()._get_backend(torch.device("cpu")).options._timeout == timedelta(minutes=expected)
-    finally:
-        dist.destroy_process_group()
-
-
-@pytest.mark.skipif(not hasattr(dist.distributed_c10d, "_TORCHCOMM_AVAILABLE"), reason="PyTorch lacks TorchComms")
-def test_torchcomms_without_gloo_is_explained(monkeypatch):
-    """Runs PyTorch's own check, on a default group that is labeled as NCCL."""
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    c10d = dist.distributed_c10d
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        with monkeypatch.context() as patch, dist.config.patch(use_torchcomms=True):
-            patch.setattr(c10d, "_TORCHCOMM_AVAILABLE", True)
-            patch.setitem(c10d._world.pg_map, dist.group.WORLD, ("nccl", None))
-            with pytest.raises(UnsupportedError, match=r"not present in the parent.*Unset TORCH_DISTRIBUTED"):
-                new_gloo_group()
     finally:
         dist.destroy_process_group()

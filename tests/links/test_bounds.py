@@ -27,6 +27,7 @@ from hf_diloco.links.torch_rpc import client, server
 from hf_diloco.links.torch_rpc.client import describe_disconnect
 from hf_diloco.links.torch_rpc.fork_server import _ForkServer
 from hf_diloco.links.torch_rpc.server import RpcServer
+from hf_diloco.processes.memory_file import create_memory_file
 from hf_diloco.protocol.messages import Notice
 
 pytestmark = pytest.mark.fast
@@ -218,7 +219,7 @@ def test_inbox_is_bounded_per_connection(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_unsealed_shared_memory_is_rejected() -> None:
-    fd = os.memfd_create("test", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    fd = create_memory_file("test")
     try:
         os.ftruncate(fd, 4096)
         with pytest.raises(MessageError, match="not sealed"):

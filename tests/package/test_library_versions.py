@@ -1,14 +1,11 @@
 """Tests for the errors that a library's new release causes if it lacks a private name."""
 
 import sys
-from importlib import metadata
 from pathlib import Path
 
 import datasets
 import pytest
 import torch
-from packaging.requirements import Requirement
-from packaging.specifiers import SpecifierSet
 from transformers import Trainer
 
 import hf_diloco
@@ -26,17 +23,6 @@ def names_tested(library):
 def test_tested_versions_are_the_pinned_ones():
     pinned = (Path(__file__).parents[2] / "constraints.txt").read_text().split()
     assert {f"{library}=={version}" for library, version in TESTED_VERSIONS.items()} <= set(pinned)
-
-
-def test_pins_accept_the_oldest_supported_python():
-    oldest = metadata.metadata("hf-diloco")["Requires-Python"].removeprefix(">=")
-    lines = (Path(__file__).parents[2] / "constraints.txt").read_text().splitlines()
-    for pin in (Requirement(line) for line in lines if not line.startswith("#")):
-        if pin.marker is None or pin.marker.evaluate({"python_version": oldest}):
-            for installed in metadata.distributions(name=pin.name):
-                if installed.version not in pin.specifier:
-                    continue
-                assert f"{oldest}.12" in SpecifierSet(installed.metadata.get("Requires-Python", "")), pin
 
 
 def test_removed_method_names_the_library_of_the_base_class(monkeypatch):

@@ -43,8 +43,8 @@ class Environment:
 
 
 ENVIRONMENTS = {
-    "conda": Environment(("python=3.13", "pytorch-cpu"), ()),
-    "lowest": Environment(("python=3.10",), ("--upgrade", "--resolution=lowest-direct")),
+    "conda": Environment(("python=3.14", "pytorch-cpu"), ()),
+    "lowest": Environment((), ("--upgrade", "--resolution=lowest-direct")),
     "newest": Environment((), ("--upgrade",), is_newest=True),
 }
 
@@ -93,8 +93,8 @@ def require_newest_torch(python: Path) -> None:
     env = {name: value for name, value in os.environ.items() if name not in UV_LIMITS}
     resolved = subprocess.check_output(command, input="torch", text=True, env=env, timeout=600)
     (available,) = re.findall(r"(?m)^torch==(\S+)", resolved)
-    (documented,) = re.findall(r"also pass on PyTorch ([\d.]*\d)", (ROOT / "docs/support.md").read_text("utf-8"))
-    newest = max(Version(available), Version(documented))
+    (pinned,) = re.findall(r"(?m)^torch==(\S+)", (ROOT / "constraints.txt").read_text("utf-8"))
+    newest = max(Version(available), Version(pinned))
     if Version(installed) < newest:
         raise OutdatedError(f"PyTorch {installed} was installed, but {newest} has been released.")
 

@@ -10,7 +10,7 @@ ROOT = Path(__file__).parents[2]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hf-diloco-tools" / "windows"
 # Under Wine, Python does not accept the log file as a standard stream, so it gets pipes.
 PYTHON = ["bash", "-c", 'exec wine "$@" < <(:) > >(cat) 2>&1', "wine", CACHE / "python" / "python.exe"]
-VERSION = "3.11"
+VERSION = "3.14"
 ENVIRONMENT = {
     "WINEPREFIX": str(CACHE / "prefix"),
     "WINEDEBUG": "-all",

@@ -208,3 +208,11 @@ def test_group_permissions_are_removed_from_a_secret(tmp_path, name, mode):
     (tmp_path / name).chmod(mode)
     assert RunDirectory(tmp_path).read_or_make_token() == token
     assert (tmp_path / name).stat().st_mode & 0o777 == 0o600
+
+
+def test_unreadable_token_is_not_taken_for_a_missing_one(tmp_path):
+    directory = RunDirectory(tmp_path / "run")
+    directory.token.symlink_to(directory.token)
+    with pytest.raises(OSError, match="symbolic links"):
+        RunDirectory(tmp_path / "run")
+    assert directory.token.is_symlink()

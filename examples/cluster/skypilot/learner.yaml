@@ -21,8 +21,10 @@ secrets:
   HF_DILOCO_TOKEN: null
 
 setup: |
-  pip install -c constraints.txt .  # so that a replacement gets the same versions
+  uv venv --allow-existing ~/venv  # with the Python that .python-version names
+  uv pip install --python ~/venv -c constraints.txt .  # so that a replacement gets the same versions
 
 run: |
+  export PATH=~/venv/bin:$PATH
   exec hf-diloco join "$HF_DILOCO_SYNCER" --gpus-per-learner 8 --stopped-exit-code 75 \
     examples/pretrain_clm.py --output_dir out --per_device_train_batch_size 1 --gradient_accumulation_steps 4

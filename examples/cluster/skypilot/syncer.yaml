@@ -18,9 +18,11 @@ secrets:
   HF_DILOCO_SYNCER_SECRET: null
 
 setup: |
-  pip install -c constraints.txt . s3fs
+  uv venv --allow-existing ~/venv  # with the Python that .python-version names
+  uv pip install --python ~/venv -c constraints.txt . s3fs
 
 run: |
+  export PATH=~/venv/bin:$PATH
   trap 'exit 1' INT TERM  # a cancelled job is not restarted
   for attempt in $(seq 20); do
     code=0

@@ -6,6 +6,7 @@ has imported them and started its RPC fork server. The process runs the training
 A single-process learner gets one after its first failure. It is named ``hfd-standby``, and uses a few hundred MB.
 """
 
+import atexit
 import gc
 import importlib
 import os
@@ -37,6 +38,7 @@ def main() -> None:
             importlib.import_module(f"hf_diloco.integrations.{name}")
         gc.collect()
         gc.freeze()  # otherwise the script's first allocations start a full collection of the libraries' objects
+        atexit.register(gc.unfreeze)  # Triton reports objects that are not collected at the exit as leaks
     helper.set_name("standby")
     sys.stdin.read()
     helper.set_name("learner")

@@ -1,12 +1,12 @@
 """Stores the `--epochs` value in the run directory so that resumed runs and joining learners can reuse it."""
 
-from hf_diloco.storage.files import write_whole
+from hf_diloco.storage.files import exists, write_whole
 from hf_diloco.storage.run_directory import RunDirectory
 
 
 def stored_epochs(directory: RunDirectory) -> str:
     """Return the stored `--epochs` value, or an empty string if the script determines the training length."""
-    return directory.epochs.read_text(encoding="utf-8").strip() if directory.epochs.exists() else ""
+    return directory.epochs.read_text(encoding="utf-8").strip() if exists(directory.epochs) else ""
 
 
 def store_epochs(directory: RunDirectory, epochs: str) -> None:

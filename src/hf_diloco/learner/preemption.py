@@ -1,9 +1,7 @@
 """Detect preemption, so that the learner can send its remaining progress, disconnect and save a checkpoint."""
 
-import atexit
 import importlib.metadata
 import logging
-import mmap
 import os
 import select
 import signal
@@ -11,10 +9,9 @@ import threading
 import time
 from collections.abc import Callable
 from types import FrameType
-from typing import Any, NoReturn
+from typing import NoReturn
 
-from torch.utils.data._utils import signal_handling
-
+from hf_diloco.learner import data_workers
 from hf_diloco.processes import lifecycle, tree
 
 logger = logging.getLogger(__name__)
@@ -55,7 +52,7 @@ class Preemption:
         self._previous = signal.getsignal(signal.SIGTERM)
         if self._previous == signal.SIG_DFL or callable(self._previous):
             signal.signal(signal.SIGTERM, self._on_signal)
-            _shield_data_workers()
+            data_workers.shield()
             self._is_watching = True
             lifecycle.report(lifecycle.EventKind.TRAINING)
 
@@ -64,7 +61,7 @@ class Preemption:
         self._launcher = None
         if self._is_watching and threading.current_thread() is threading.main_thread():
             self._is_watching = False
-            _unshield_data_workers()
+            data_workers.unshield()
             if self._signalled_at is None:  # otherwise a checkpoint may still have to be saved
                 lifecycle.report(lifecycle.EventKind.STARTED)
             if signal.getsignal(signal.SIGTERM) == self._on_signal:  # unless it was replaced since
@@ -133,42 +130,3 @@ def _replace_broken_stderr() -> None:
     poller.register(2, select.POLLERR)
     if poller.poll(0):
         os.dup2(1, 2)
-
-
-_NAME = "_set_worker_signal_handlers"
-_original: Any = None
-_exiting: mmap.mmap | None = None
-
-
-def _shield_data_workers() -> None:
-    """Make newly forked DataLoader workers ignore SIGTERM, so that they keep running until this process exits."""
-    global _original, _exiting
-    if not hasattr(signal_handling, _NAME) or getattr(signal_handling, _NAME) is _set_worker_signal_handlers:
-        return
-    if _exiting is None:
-        _exiting = mmap.mmap(-1, 1)
-        atexit.register(_announce_exit, os.getpid())  # runs before multiprocessing's, which sends SIGTERM and joins
-    _original = getattr(signal_handling, _NAME)
-    setattr(signal_handling, _NAME, _set_worker_signal_handlers)
-
-
-def _unshield_data_workers() -> None:
-    """Restore the default SIGTERM handling for newly forked DataLoader workers."""
-    if getattr(signal_handling, _NAME, None) is _set_worker_signal_handlers:
-        setattr(signal_handling, _NAME, _original)
-
-
-def _set_worker_signal_handlers() -> None:
-    _original()
-    signal.signal(signal.SIGTERM, _on_sigterm)
-
-
-def _on_sigterm(*_: object) -> None:
-    assert _exiting is not None
-    if _exiting[0]:
-        os._exit(0)
-
-
-def _announce_exit(pid: int) -> None:
-    if _exiting is not None and os.getpid() == pid:
-        _exiting[0] = 1

@@ -29,7 +29,14 @@ from torch import Tensor
 
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
 from hf_diloco.protocol.ancestry import Ancestry
-from hf_diloco.storage.files import NotWrittenError, checksum_of, flush, link_or_copy, undo_interrupted_replacements
+from hf_diloco.storage.files import (
+    NotWrittenError,
+    checksum_of,
+    exists,
+    flush,
+    link_or_copy,
+    undo_interrupted_replacements,
+)
 from hf_diloco.storage.migrations.checkpoints import migrate_checkpoint
 from hf_diloco.storage.run_format import RUN_FORMAT
 
@@ -249,7 +256,7 @@ def delete_checkpoint(path: Path) -> bool:
         shutil.rmtree(hidden)
     except OSError as error:
         logger.warning("The old checkpoint %s cannot be deleted: %s", path, error)
-    return not path.exists()
+    return not exists(path)
 
 
 def prune_checkpoints(directory: Path, keep: int) -> None:

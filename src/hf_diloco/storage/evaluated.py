@@ -14,7 +14,7 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.messages import Version, WeightsId
 from hf_diloco.storage.catalog.catalog import StoredWeights, checkpoint_of
 from hf_diloco.storage.checkpoint import checkpoints_with_variants, delete_checkpoint, read_meta, step_name
-from hf_diloco.storage.files import link_tree
+from hf_diloco.storage.files import exists, link_tree
 from hf_diloco.storage.fragment_files import is_complete
 from hf_diloco.storage.run_directory import RunDirectory
 
@@ -65,16 +65,16 @@ def keep_evaluated(directory: RunDirectory, wanted: Collection[WeightsId], *, re
             delete_checkpoint(path)
     for path, checkpoint in needed.items():
         target = directory.evaluated / step_name(checkpoint.outer_step)
-        if target.exists():
+        if exists(target):
             target = target.with_name(f"{target.name}-{checkpoint.weights.digest}")
-        if path.parent != directory.evaluated and not target.exists():
+        if path.parent != directory.evaluated and not exists(target):
             link_tree(path, target)
 
 
 def prefer_evaluated(directory: RunDirectory, path: Path) -> Path:
     """Return the evaluated model of a checkpoint's step, if later merges of that step have given it other weights."""
     evaluated = directory.evaluated / path.name
-    if not evaluated.exists():
+    if not exists(evaluated):
         return path
     found = {one.path: one.weights.digest for one in stored_weights(directory.evaluated, path.parent)}
     return evaluated if evaluated in found and found[evaluated] != found.get(path) else path

@@ -37,6 +37,15 @@ def error_number(error: BaseException | None) -> int | None:
     return error_number(error.__cause__)
 
 
+def exists(path: Path) -> bool:
+    """Return whether a path exists. Unlike ``Path.exists``, this does not take a failing disk for a missing file."""
+    try:
+        path.stat()
+    except FileNotFoundError, NotADirectoryError:
+        return False
+    return True
+
+
 def lacks_room(error: BaseException) -> bool:
     """Return whether a write has failed only because its disk has no room."""
     return isinstance(error, NoRoomOnShardError) or error_number(error) in _LACK_OF_ROOM
@@ -82,7 +91,7 @@ def undo_interrupted_replacements(directory: Path) -> None:
     """Put back each checkpoint that was moved aside for a new one of its step, if a crash left neither in place."""
     for old in directory.glob(".step-*.old.*"):
         target = directory / old.name.split(".")[1]
-        if not target.exists():
+        if not exists(target):
             old.rename(target)
 
 

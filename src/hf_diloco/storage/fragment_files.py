@@ -12,6 +12,7 @@ from torch import Tensor
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.shard_messages import FragmentInfo
 from hf_diloco.storage.checkpoint import load_tensors, read_meta
+from hf_diloco.storage.files import exists
 from hf_diloco.storage.global_model.state import GlobalState, SavedFragment
 
 INCOMING = "incoming"  # directory of fragment files that are not part of a checkpoint yet
@@ -75,12 +76,12 @@ def stored_fragments(checkpoint: Path | None, wanted: Mapping[int, FragmentInfo]
     except DiLoCoError:
         return {}
     paths = {index: fragment_path(checkpoint, index) for index in wanted}
-    return {index: path for index, path in paths.items() if stored[index].has_value_of(wanted[index]) and path.exists()}
+    return {index: path for index, path in paths.items() if stored[index].has_value_of(wanted[index]) and exists(path)}
 
 
 def is_complete(path: Path, meta: Mapping[str, Any]) -> bool:
     """Return whether every fragment has a file in the checkpoint and a digest in ``meta``."""
     return all(
-        described.get("digest") and fragment_path(path, index).exists()
+        described.get("digest") and exists(fragment_path(path, index))
         for index, described in enumerate(meta["fragments"])
     )

@@ -19,7 +19,7 @@ from hf_diloco.storage.checkpoint import (
     read_meta,
     step_name,
 )
-from hf_diloco.storage.files import flush, link_tree, write_whole
+from hf_diloco.storage.files import exists, flush, link_tree, write_whole
 from hf_diloco.storage.fragment_files import is_complete
 from hf_diloco.storage.run_directory import RunDirectory
 
@@ -43,7 +43,7 @@ def last_rollback(directory: RunDirectory) -> Rollback:
     """Return the run's last rollback. Raise ``DiLoCoError`` if its record is damaged."""
     path = directory.last_rollback
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Rollback) if path.exists() else Rollback()
+        return msgspec.json.decode(path.read_bytes(), type=Rollback) if exists(path) else Rollback()
     except (OSError, msgspec.DecodeError) as error:
         run_dir = shlex.quote(str(directory.path))
         raise DiLoCoError(
@@ -63,7 +63,7 @@ def _written_at(kind: Path) -> float | None:
 
 def keep_as_hourly(directory: RunDirectory, checkpoint: Path) -> None:
     """Keep a checkpoint until two later ones have been kept."""
-    if not (target := directory.hourly / checkpoint.name).exists():
+    if not exists(target := directory.hourly / checkpoint.name):
         link_tree(checkpoint, target)
         prune_checkpoints(directory.hourly, NUM_HOURLY)
 
@@ -82,14 +82,14 @@ def keep_as_fallback(directory: RunDirectory, checkpoint: Path) -> None:
     The checkpoint at step 0 is skipped, because rolling back to it is equivalent to starting a new run.
     """
     target = directory.fallback / checkpoint.name
-    if checkpoint.name != step_name(0) and not target.exists() and has_all_fragments(checkpoint):
+    if checkpoint.name != step_name(0) and not exists(target) and has_all_fragments(checkpoint):
         link_tree(checkpoint, target)
         prune_checkpoints(directory.fallback, 1)
 
 
 def release_fallback(directory: RunDirectory, latest: Path) -> None:
     """Delete the fallback checkpoint if ``latest`` contains all fragments."""
-    if not directory.fallback.exists() or not has_all_fragments(latest):
+    if not exists(directory.fallback) or not has_all_fragments(latest):
         return
     if all(delete_checkpoint(path) for path in checkpoint_paths(directory.fallback)):
         shutil.rmtree(directory.fallback)

@@ -32,7 +32,7 @@ from hf_diloco.limits import read_json
 from hf_diloco.links.port.syncer_secret import given_syncer_secret
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
 from hf_diloco.storage import events, run_format, status_file
-from hf_diloco.storage.files import undo_interrupted_replacements, write_whole
+from hf_diloco.storage.files import exists, undo_interrupted_replacements, write_whole
 from hf_diloco.storage.migrations.checkpoints import with_recipe_learners
 from hf_diloco.storage.migrations.settings import migrate_settings
 from hf_diloco.storage.tape import read_events
@@ -116,7 +116,7 @@ class RunDirectory:
         own = [self.checkpoints, self.logs, self._lock, self.token, self.certificate, self.tape, self.format]
         own += [self.status, self.address, self.advertised, self.mirror_position, self.run_id]
         own += [self.path, *self.path.parents]
-        self._created = [path for path in own if not path.exists()]
+        self._created = [path for path in own if not exists(path)]
         try:
             for directory in (self.checkpoints, self.logs):
                 directory.mkdir(parents=True, exist_ok=True)
@@ -151,7 +151,7 @@ class RunDirectory:
             return None
         backup = self.path / f"backup-format-{found}" if self.has_run else None
         try:
-            if backup is not None and not backup.exists():
+            if backup is not None and not exists(backup):
                 run_format.back_up(self.path, backup)
             write_whole(self.format, run_format.current_format())
         except OSError as error:
@@ -177,7 +177,7 @@ class RunDirectory:
 
     def is_in_use(self) -> bool:
         """Return whether a syncer is using the directory."""
-        if not self._lock.exists():
+        if not exists(self._lock):
             return False
         with self._lock.open("rb") as file:
             try:
@@ -327,7 +327,7 @@ class RunDirectory:
 
     def read_or_make_run_id(self) -> str:
         """Return the random identifier of the run in this directory, creating it if needed."""
-        if not self.run_id.exists():
+        if not exists(self.run_id):
             write_whole(self.run_id, secrets.token_hex(8) + "\n")
         return self.run_id.read_text(encoding="utf-8").strip()
 
@@ -344,22 +344,22 @@ class RunDirectory:
         """
         if given := given_syncer_secret():
             for path, text in ((self.certificate, given.certificate), (self.token, given.token())):
-                if not path.exists() or read_secret_file(path, repair=True) != text.strip():
+                if not exists(path) or read_secret_file(path, repair=True) != text.strip():
                     self._write_secret(path, text)
         certificate = self.read_or_make_certificate() if tls else None
-        present = read_secret_file(self.token, repair=True) if self.token.exists() else secrets.token_hex(32)
+        present = read_secret_file(self.token, repair=True) if exists(self.token) else secrets.token_hex(32)
         try:
             token = write_token(read_token(present).secret, certificate)
         except ValueError as error:
             broken = self.token if isinstance(error, ConfigError) else self.certificate
             raise DiLoCoError(f"{broken} is empty or broken. Delete it to generate a new one: {error}") from error
-        if token != present or not self.token.exists():
+        if token != present or not exists(self.token):
             self._write_secret(self.token, token)
         return token
 
     def read_or_make_certificate(self) -> str:
         """Return the private key and TLS certificate as PEM, creating them on first use."""
-        if not self.certificate.exists():
+        if not exists(self.certificate):
             self._write_secret(self.certificate, make_certificate())
         return read_secret_file(self.certificate, repair=True)
 

@@ -13,7 +13,7 @@ from hf_diloco import __version__
 from hf_diloco.errors import DiLoCoError, UnsupportedError
 from hf_diloco.limits import read_json
 from hf_diloco.storage import tape_parts
-from hf_diloco.storage.files import building, link_or_copy
+from hf_diloco.storage.files import building, exists, link_or_copy
 from hf_diloco.storage.migrations.chain import FIRST_FORMAT
 from hf_diloco.storage.migrations.directory import MARKERS
 
@@ -37,7 +37,7 @@ class RunFormat(msgspec.Struct):
 def check_format(run_dir: Path) -> int:
     """Return a run directory's format version. Raise ``UnsupportedError`` if a newer release wrote it."""
     path = run_dir / NAME
-    if not os.path.exists(path):
+    if not exists(path):
         return FIRST_FORMAT
     try:
         found = msgspec.convert(read_json(path), RunFormat)
@@ -69,7 +69,7 @@ def back_up(run_dir: Path, backup: Path) -> None:
 
     with building(backup) as temporary:
         for directory in (run_dir, *run_dir.glob("shards/*/")):
-            for path in (directory / name for name in _BACKED_UP if (directory / name).exists()):
+            for path in (directory / name for name in _BACKED_UP if exists(directory / name)):
                 target = temporary / path.relative_to(run_dir)
                 target.parent.mkdir(parents=True, exist_ok=True)
                 if path.is_dir():

@@ -45,7 +45,7 @@ from hf_diloco.storage.checkpoint import (
     step_name,
 )
 from hf_diloco.storage.evaluated import prefer_evaluated, stored_in
-from hf_diloco.storage.files import link_tree
+from hf_diloco.storage.files import exists, link_tree
 from hf_diloco.storage.fragment_files import (
     RemoteFragment,
     fragment_path,
@@ -167,7 +167,7 @@ def amend_latest(directory: RunDirectory, model: InitialModel) -> None:
     """Replace the changed buffers and frozen parameters of the latest checkpoint atomically, and keep the rest."""
     outer_step, path = max(checkpoints_by_step(directory.checkpoints).items())
     state = model.auxiliary
-    meta = read_meta(path) | {"has_changed_constants": True}
+    meta: dict[str, Any] = read_meta(path) | {"has_changed_constants": True}
     meta["facts"].update(
         changed_at=state.changed_at, running_statistics=sorted(state.running), outdated_tensors=sorted(state.outdated)
     )
@@ -225,14 +225,14 @@ class SavedRun:
     def fragment_file(self, fragment_index: int) -> Path:
         """Return the file of a fragment. Raise ``DiLoCoError`` if only a shard on another host has it."""
         path = fragment_path(self.checkpoint.path, fragment_index)
-        if (shard := owner_of(fragment_index, self.run_spec.config.syncer_shards)) and not path.exists():
+        if (shard := owner_of(fragment_index, self.run_spec.config.syncer_shards)) and not exists(path):
             path = fragment_path(self._shard_checkpoint(shard), fragment_index)
         return path
 
     def _shard_checkpoint(self, shard_index: int) -> Path:
         own = self.checkpoint.path
         path = own.parent.parent / "shards" / str(shard_index) / own.parent.name / own.name
-        if not path.exists():
+        if not exists(path):
             step = named_fallback(RunDirectory(own.parent.parent, create=False))
             fallback = (
                 ""
@@ -427,7 +427,7 @@ def archive_newer_checkpoints(
     """
     source = source or all_checkpoints(directory)[outer_step]
     if source != (target := directory.checkpoints / step_name(outer_step)):  # where a restart looks first
-        if target.exists():
+        if exists(target):
             _archive(directory, target)
         link_tree(source, target)
     journal = [directory.journal] if with_journal else []

@@ -19,7 +19,7 @@ from msgspec import UNSET, UnsetType
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage import tape_parts
 from hf_diloco.storage.events import TAPE_FORMAT, Event, Line, Warned, from_line, to_line
-from hf_diloco.storage.files import RETRY_SECONDS, flush
+from hf_diloco.storage.files import RETRY_SECONDS, exists, flush
 from hf_diloco.storage.tape_parts import whole_bytes
 
 logger = logging.getLogger(__name__)
@@ -90,7 +90,7 @@ class Tape:
         temporary = self._path.with_name(f".{self._path.name}.next")
         temporary.write_bytes(header)
         flush(temporary)
-        if self.size_bytes > self._first_byte and self._path.exists():
+        if self.size_bytes > self._first_byte and exists(self._path):
             os.fdatasync(self._file.fileno())
             directory = tape_parts.parts_directory(self._path)
             directory.mkdir(exist_ok=True)

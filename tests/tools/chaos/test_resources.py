@@ -12,7 +12,12 @@ from hf_diloco.tools.chaos.resources import ResourceMonitor
 
 pytestmark = pytest.mark.distributed
 
-LEAK = "import os, sys\nfor _ in sys.stdin: print(os.memfd_create('leak'), flush=True)"
+LEAK = """
+import sys
+from hf_diloco.processes.memory_file import create_memory_file
+for _ in sys.stdin:
+    print(create_memory_file("leak"), flush=True)
+"""
 
 
 def test_resource_monitor_finds_leaks(monkeypatch):

@@ -83,7 +83,7 @@ def add_product_(out: Matrix, left: Codes, right: Codes, factor: float = 1.0) ->
 def _row_stride(matrix: Matrix) -> int:
     assert matrix.dtype == np.float32
     assert matrix.strides[1] == matrix.itemsize
-    return matrix.strides[0] // matrix.itemsize
+    return int(matrix.strides[0] // matrix.itemsize)
 
 
 @Kernel

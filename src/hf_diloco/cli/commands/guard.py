@@ -41,9 +41,8 @@ def guard(
     any remaining processes. Exits with the exit code of COMMAND, with CODE after a graceful stop, or with 137 if the
     learner was killed before it had saved.
 
-    With PyTorch 2.6, `torchrun` kills its ranks 30 s after SIGTERM, even if you have set a longer notice. DataLoader
-    workers that use `spawn` or `forkserver` die if the whole process group receives SIGTERM. Signal only the training
-    process or the guard.
+    DataLoader workers are forked during training, so that they survive SIGTERM. If you choose `spawn`, or give a
+    DataLoader the context `forkserver`, signal only the training process or the guard, and not their process group.
 
     The exit code is also 137 if the learner hung, 143 if a signal interrupted the script after its training, and always
     0 after `hf-diloco stop`.

@@ -13,7 +13,8 @@ class BatchStream(IterableDataset[Any]):
         self.loader = loader
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self.loader)
+        batches: Iterator[Any] = iter(self.loader)
+        return batches
 
     def set_epoch(self, epoch: int) -> None:
         """Pass the epoch on to the dataloader, if it takes one."""

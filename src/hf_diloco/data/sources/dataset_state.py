@@ -63,7 +63,7 @@ class DatasetState:
         self.integers = [attribute for part in objects for attribute in _integers(part)]
         self._generator_states = [state_of(generator) for generator in self.generators]
         containers = [*map(vars, objects), *(part for part in parts if type(part) in _CONTAINERS)]
-        self._containers = [(container, container.copy()) for container in containers]
+        self._containers: list[tuple[Any, Any]] = [(container, container.copy()) for container in containers]
         self._arrays = []
         num_bytes = 0
         for array in sorted(filter(_may_be_shuffled, parts), key=lambda array: array.nbytes):

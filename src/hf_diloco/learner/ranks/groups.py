@@ -5,12 +5,13 @@ import os
 import socket
 from collections.abc import Mapping
 from datetime import timedelta
+from typing import cast
 
 import psutil
 import torch.distributed as dist
 from torch.distributed.constants import default_pg_timeout
 
-from hf_diloco.errors import DiLoCoError, UnsupportedError
+from hf_diloco.errors import DiLoCoError
 
 logger = logging.getLogger(__name__)
 
@@ -22,19 +23,14 @@ def new_gloo_group() -> dist.ProcessGroup:
 
     Raises:
         DiLoCoError: The ranks could not connect to each other.
-        UnsupportedError: TorchComms is enabled, and the default group has no gloo backend.
     """
     interface = choose_interface(os.environ, _interfaces())
     if interface:
         logger.info("The ranks of this learner connect over %s. Set %s to change this.", interface, _INTERFACE)
         os.environ[_INTERFACE] = interface
     try:
-        group: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=group_timeout())
+        group = cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=group_timeout()))  # all are members
     except (RuntimeError, ValueError) as error:
-        if getattr(getattr(dist, "config", None), "use_torchcomms", False):  # new groups only split the default group
-            raise UnsupportedError(
-                f"Cannot create a gloo group with TorchComms: {error}. Unset TORCH_DISTRIBUTED_USE_TORCHCOMMS."
-            ) from error
         raise DiLoCoError(
             f"The ranks of this learner could not connect over gloo: {error}. Set {_INTERFACE} to a network interface "
             f"that all its nodes can reach. This node has: {', '.join(_interfaces())}."

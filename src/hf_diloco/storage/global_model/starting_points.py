@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from hf_diloco.algorithm.codec import digest
-from hf_diloco.storage.files import free_bytes
+from hf_diloco.storage.files import exists, free_bytes
 from hf_diloco.storage.global_model.copy_files import DIRECTORY, read_copy, write_copy
 
 _REFERENCE = "-1"
@@ -78,7 +78,7 @@ class StartingPoints:
             self._stopping_fragments.add(fragment_index)
             self.forget_stop(fragment_index)
         path = self._folder(fragment_index) / f"{_STOP_PREFIX}{value_digest}"
-        if not path.exists() and free_bytes(self._directory) >= self._reserved_bytes + value.nbytes:
+        if not exists(path) and free_bytes(self._directory) >= self._reserved_bytes + value.nbytes:
             write_copy(path, value, outer_step=str(outer_step))
 
     def forget_stop(self, fragment_index: int) -> None:

@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.storage.files import exists
 
 # Format 3 marked two operations with a file that holds a number. Their base checkpoints have replaced both.
 _PENDING_ROLLBACK = "pending-rollback"
@@ -28,7 +29,7 @@ def downloaded_generation(run_dir: Path) -> int | None:
 
 def _read_marker(path: Path) -> int | None:
     try:
-        return int(path.read_bytes()) if path.exists() else None
+        return int(path.read_bytes()) if exists(path) else None
     except (OSError, ValueError) as error:
         raise DiLoCoError(f"{path} cannot be read: {error}. Delete it, and repeat the last command.") from error
 

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import msgspec
 
 from hf_diloco.errors import ConfigError, DiLoCoError
-from hf_diloco.storage.files import write_whole
+from hf_diloco.storage.files import exists, write_whole
 from hf_diloco.storage.mirror.store import Manifest, Position, Store
 from hf_diloco.storage.run_directory import RunDirectory
 
@@ -36,7 +36,7 @@ class Location(NamedTuple):
     @classmethod
     def of(cls, directory: RunDirectory) -> Location:
         """Return the current location of a directory."""
-        changed_ns = directory.run_id.stat().st_ctime_ns if directory.run_id.exists() else 0
+        changed_ns = directory.run_id.stat().st_ctime_ns if exists(directory.run_id) else 0
         return cls(socket.gethostname(), str(directory.path.resolve()), directory.path.stat().st_ino, changed_ns)
 
     def is_same_directory(self, other: Location) -> bool:

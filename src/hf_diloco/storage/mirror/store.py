@@ -22,7 +22,7 @@ from typing import NamedTuple
 import msgspec
 
 from hf_diloco.errors import ConfigError, DiLoCoError
-from hf_diloco.storage.files import checksum_of, flush, write_whole
+from hf_diloco.storage.files import checksum_of, exists, flush, write_whole
 from hf_diloco.storage.run_directory import RunDirectory
 
 _GENERATION = re.compile(r"generation-[0-9]{6}-[0-9a-f]{8}")
@@ -157,7 +157,7 @@ class Store:
 
     def download(self, key: str, target: Path, checksum: str) -> bool:
         """Download a file unless ``target`` has it already. Return ``False`` if it is missing or damaged."""
-        if target.exists() and checksum_of(target) == checksum:
+        if exists(target) and checksum_of(target) == checksum:
             return True
         with self._request(key) as path:
             target.parent.mkdir(parents=True, exist_ok=True)

@@ -11,7 +11,7 @@ from hf_diloco.algorithm.codec import digest
 from hf_diloco.core.settings import config_from_dict
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.storage.checkpoint import load_tensors, save_checkpoint
-from hf_diloco.storage.files import building, flush
+from hf_diloco.storage.files import building, exists, flush
 from hf_diloco.storage.fragment_files import fragment_path, group_name
 from hf_diloco.storage.rollback import keep_as_hourly
 from hf_diloco.storage.run_directory import RunDirectory
@@ -34,7 +34,7 @@ def create_branch(parent: RunDirectory, path: Path, step: int, weights: str | No
     if path.is_relative_to(parent.path.resolve()):
         raise ConfigError(f"{path} is inside the run directory {parent.path}. Choose a directory beside it.")
     try:
-        if path.exists() and (not path.is_dir() or any(path.iterdir())):
+        if exists(path) and (not path.is_dir() or any(path.iterdir())):
             raise ConfigError(f"{path} already exists. Choose a new directory for the branch.")
         saved = run_at_step(parent, step, weights)
         with building(path) as temporary:
@@ -49,7 +49,7 @@ def _write_branch(parent: RunDirectory, saved: SavedRun, branch: RunDirectory) -
     branch.upgrade()
     config = config_from_dict(parent.settings_of_run({}))
     branch.write_config(replace(config, mirror=None))
-    if parent.epochs.exists():
+    if exists(parent.epochs):
         shutil.copyfile(parent.epochs, branch.epochs)
     tape_bytes = begin_after(parent.tape, saved.facts.tape_bytes, branch.tape)
     base = branched(parent, saved, branch.read_or_make_run_id(), tape_bytes)

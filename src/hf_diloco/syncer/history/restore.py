@@ -9,7 +9,7 @@ from pathlib import Path
 
 from hf_diloco.errors import ConfigError, DiLoCoError, UnsupportedError
 from hf_diloco.links.port.learner_ids import LearnerIds
-from hf_diloco.storage.files import flush
+from hf_diloco.storage.files import exists, flush
 from hf_diloco.storage.mirror.ownership import claim_mirror, owner_path
 from hf_diloco.storage.mirror.store import Manifest, Position, Store, open_mirror
 from hf_diloco.storage.run_directory import RunDirectory
@@ -120,7 +120,7 @@ def _download(store: Store, position: Position, manifest: Manifest, staging: Pat
 
 def _export_missing_model(download: RunDirectory) -> None:
     """Export the model of a finished run whose mirror lacked it, because no syncer runs for such a run."""
-    if download.model.exists() or not download.status.exists():  # only a finished run's copy has a status
+    if exists(download.model) or not exists(download.status):  # only a finished run's copy has a status
         return
     from hf_diloco.storage.saved_run import latest_run  # these load torch
     from hf_diloco.syncer.export.model_directory import export_checkpoint

@@ -17,7 +17,7 @@ from hf_diloco.storage import events
 from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.checkpoint import step_name
 from hf_diloco.storage.evaluated import ambiguity_warning, keep_evaluated, stored_in
-from hf_diloco.storage.files import write_whole
+from hf_diloco.storage.files import exists, write_whole
 from hf_diloco.storage.migrations.directory import downloaded_generation, end_pending_rollback, pending_rollback
 from hf_diloco.storage.rollback import Rollback, last_rollback
 from hf_diloco.storage.run_directory import RunDirectory
@@ -195,7 +195,7 @@ class Resumption:
             total_steps=run_spec.last_step, num_epochs=run_spec.num_epochs, has_new_data=has_new_data
         )
         tape.record(event, durable=True)
-        if run_spec.num_epochs is not None and self._directory.epochs.exists():  # a resume would return to its value
+        if run_spec.num_epochs is not None and exists(self._directory.epochs):  # a resume would return to its value
             write_whole(self._directory.epochs, str(run_spec.num_epochs))
         self.saved = self._base = continuation.extended(
             self._directory, self.saved, run_spec, has_new_data=has_new_data

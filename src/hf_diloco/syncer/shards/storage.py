@@ -14,7 +14,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.storage.checkpoint import load_checkpoint, prune_checkpoints, read_meta, save_checkpoint
-from hf_diloco.storage.files import write_whole
+from hf_diloco.storage.files import exists, write_whole
 from hf_diloco.storage.fragment_files import INCOMING, group_name, owned_groups
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import prune_journal
@@ -51,7 +51,7 @@ class ShardStorage:
         self._identity = directory.path / "shard.json"
         if directory.has_tape:
             raise ConfigError(f"{directory.path} is a coordinator's run directory. Choose another --shard-dir.")
-        if not self._identity.exists():
+        if not exists(self._identity):
             return
         try:
             identity = msgspec.json.decode(self._identity.read_bytes(), type=_Identity)

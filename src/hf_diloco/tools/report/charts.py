@@ -49,11 +49,12 @@ class _TimeAxis:
 
     def place(self, at: ArrayLike) -> Numbers:
         """Convert seconds to axis coordinates."""
-        return np.asarray(at) / self._unit_seconds
+        return np.asarray(at, dtype=np.float64) / self._unit_seconds
 
     def sum(self, at: ArrayLike, values: ArrayLike | None = None) -> Numbers:
         """Sum the values in each time bin, or count the events if no values are given."""
-        return np.histogram(at, self.edges, weights=values)[0].astype(float)
+        weights = None if values is None else np.asarray(values, dtype=np.float64)
+        return np.histogram(np.asarray(at, dtype=np.float64), self.edges, weights=weights)[0].astype(float)
 
     def mean(self, at: ArrayLike, values: ArrayLike) -> Numbers:
         """Average the values in each bin. An empty bin is NaN, which Plotly draws as a gap."""
