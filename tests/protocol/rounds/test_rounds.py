@@ -120,6 +120,14 @@ def test_round_without_quorum_is_discarded_after_timeout():
     assert syncer.rounds.current[0] == FIRST
 
 
+def test_leaving_learner_is_asked_again_if_its_round_lacked_a_quorum():
+    syncer = Syncer(2, min_quorum=2, num_fragments=1, link_timeout_seconds=10).send(0, ms.Leaving(reason="")).tick(5.0)
+    round = syncer.open_round(0)
+    assert syncer.answer(0, round).lose(1).tick(15.0).got(DiscardRound) == [DiscardRound(round)]
+    syncer.join(1, held=tuple(syncer.rounds.current)).acknowledge(1)
+    assert unanswered(syncer.rounds, syncer.rounds.open_rounds.opened[0]) == [0, 1]
+
+
 def test_round_without_quorum_accepts_a_reconnected_learner():
     syncer, round = at_first_round(2, min_quorum=2)
     held = tuple(syncer.rounds.current)

@@ -6,6 +6,7 @@ no further wait. The usual rounds continue meanwhile.
 """
 
 import math
+from collections.abc import Container
 from typing import NamedTuple
 
 from hf_diloco.protocol.pace import Average
@@ -80,6 +81,12 @@ class Departures:
             return verdict._replace(action="reset")
         departure.rejected.add(fragment_index)
         return verdict
+
+    def ask_again(self, learner_ids: Container[int], fragment_index: int) -> None:
+        """Repeat the deliveries that were part of a round which has ended without a merge."""
+        for member in self.delivering():
+            if member.learner_id in learner_ids:
+                member.to_merge.add(fragment_index)
 
     def delivering(self) -> list[Member]:
         """Return the leaving learners whose delivery has begun."""

@@ -414,6 +414,7 @@ class OpenRounds:
         while fragment_index in self._queues:
             round = self._pop(fragment_index)
             self._due.setdefault(fragment_index, round.outer_step)
+            self._departures.ask_again(round.updates, fragment_index)
             asked = [one for one in self._members.values() if round.has_asked(one)]
             actions += [*self._announce_close(round, asked), DiscardRound(round.id)]
         return actions
@@ -490,6 +491,7 @@ class OpenRounds:
         actions = self._announce_close(round, missed, is_missed=True)
         if len(round.updates) < (1 if round.final else quorum):
             self._pop(round.fragment_index)
+            self._departures.ask_again(round.updates, round.fragment_index)
             answered = [member for member in asked if member.learner_id in round.answered]
             return [*actions, *self._announce_close(round, answered), DiscardRound(round.id)]
         merge = self._merge(round, len(round.answered) + len(pending), now)
