@@ -74,6 +74,12 @@ def test_learner_knows_the_prompts_that_its_own_sampler_drops():
     assert sorted(large) == list(range(len(ROWS)))
 
 
+def test_order_of_prompts_is_independent_of_the_epoch_that_the_script_has_reached():
+    fresh, advanced = like_grpo(2, 2), like_grpo(2, 2)
+    advanced.sampler.set_epoch(2)
+    assert describe(fresh).generations.prompts(3, 1) == describe(advanced).generations.prompts(3, 1)
+
+
 def test_streamed_prompts_need_equal_generations():
     def spec(num_repeats):
         stream = repeat_iterable_dataset(table(40).to_iterable_dataset(), 8, 4, num_repeats)

@@ -59,6 +59,7 @@ def copy_for_epoch(sampler: Any, seed: int, epoch: int) -> Any:
         _seed_generators(one, seed + epoch)
         if hasattr(one, "set_epoch"):
             one.set_epoch(epoch)
+            _seed_generators(one, seed + epoch)  # TRL's sampler moves its generator only if it has not seen the epoch
         elif type(vars(one).get("epoch")) is int:
             one.epoch = epoch
     return sampler
