@@ -38,7 +38,8 @@ def draws(worker):
         record["workers"] += kwargs.pop("noise").tolist()
         return args, kwargs
 
-    trainer = make_trainer(worker, Draws(), max_steps=12, dataloader_num_workers=1)
+    workers = {"dataloader_num_workers": 1, "dataloader_multiprocessing_context": "fork"}  # for the local collator
+    trainer = make_trainer(worker, Draws(), max_steps=12, **workers)
     trainer.data_collator = lambda rows: {**collate(rows), "noise": torch.tensor(draw(), dtype=torch.float64)}
     trainer.model.register_forward_pre_hook(take_noise, with_kwargs=True)
     set_seed(trainer.args.process_index)

@@ -99,7 +99,7 @@ def load() -> None:
     # Transformers builds this table when a process first loads or saves a model, which takes a fifth of a second.
     importlib.import_module("transformers.conversion_mapping").get_checkpoint_conversion_mapping("llama")
     # Accelerate imports DeepSpeed in every learner and syncer. With CUDA, that import depends on the child's devices.
-    has_cuda = sys.modules["torch"].version.cuda or "cuda_emulator" in sys.modules
+    has_cuda = sys.modules["torch"].cuda.device_count() or "cuda_emulator" in sys.modules
     if importlib.util.find_spec("deepspeed") and not has_cuda:
         importlib.import_module("deepspeed")
     num_threads = len(os.listdir("/proc/self/task"))
