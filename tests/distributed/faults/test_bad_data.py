@@ -50,7 +50,10 @@ def test_bad_example_costs_at_most_three_failures_and_one_batch(start_run, failu
     assert error in item["error"]
     assert reads(run).keys() | skipped == set(range(SIZE))
     (coverage,) = run.status()["coverage"]
-    assert num_epochs * SIZE - coverage["num_trained"] == coverage["num_skipped"] == num_epochs * len(skipped)
+    # The second epoch may reach the good examples of the batch before its last attempt has failed.
+    num_early = sum(reads(run)[number] for number in skipped) if num_epochs > 1 else 0
+    num_skipped = num_epochs * len(skipped) - num_early
+    assert num_epochs * SIZE - coverage["num_trained"] == coverage["num_skipped"] == num_skipped
     assert len(skipped) <= BATCH
 
 
