@@ -135,6 +135,9 @@ class QuickExit:
         for name in self._modules:
             sys.modules.pop(name, None)
         libc = ctypes.CDLL(None)
+        # Triton would report the kept objects as leaks, on C's stream. Python and C++ do not write through it.
+        libc.fopen.restype = ctypes.c_void_p
+        ctypes.c_void_p.in_dll(libc, "stderr").value = libc.fopen(b"/dev/null", b"w")
         libc.on_exit(libc._exit, None)  # runs before the destructors of C++ libraries, and receives the exit code
 
 
