@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 from hf_diloco.data.sources.batch_stream import as_stream
 from hf_diloco.data.sources.dataset_state import DatasetState
 from hf_diloco.data.sources.fingerprint import probe_table, seeded
+from hf_diloco.data.sources.forked_workers import forked_workers
 from hf_diloco.data.sources.generations import Generations
 from hf_diloco.data.sources.probe import holds_consumable, probe_stream
 from hf_diloco.data.sources.sampler_order import (
@@ -148,7 +149,8 @@ def batch_stream_source(loader: Any, batches_per_step: int) -> Source:
     if holds_consumable(loader):
         raise NotDistributableError(f"the {type(loader).__name__} reads from an open file or a queue")
     dataset = as_stream(loader)
-    probe = probe_stream(dataset, may_shuffle=False)
+    with forked_workers():
+        probe = probe_stream(dataset, may_shuffle=False)
     return Source(
         dataset=dataset,
         loader=DataLoader(dataset, collate_fn=itemgetter(0)),
