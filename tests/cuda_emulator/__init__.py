@@ -1,4 +1,4 @@
-"""An emulated CUDA device for CPU builds of PyTorch.
+"""An emulated CUDA device, for machines without a GPU.
 
     python tests/cuda_emulator -m pytest tests/gpu
     python tests/cuda_emulator train.py

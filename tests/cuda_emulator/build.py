@@ -24,8 +24,6 @@ def build():
     if target.is_dir():
         return target
     torch = Path(importlib.util.find_spec("torch").origin).parent
-    if any((torch / "lib").glob("libtorch_cuda*")):
-        sys.exit("The CUDA emulator needs a CPU build of PyTorch. With a GPU, run `make test-extra SUITE=gpu`.")
     target.parent.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
         built = Path(scratch, "built")

@@ -1,14 +1,11 @@
-"""Emulates NCCL collectives by running them synchronously with gloo on the tensors' host memory.
-
-With gloo, DeepSpeed 0.20.4 copies all CUDA arguments of a collective to the host and back. ZeRO-3 reduces its gradients
-in place, so the input then overwrites the sum. `gpu/test_layouts.py` fails with such a release.
-"""
+"""Emulates NCCL collectives by running them synchronously with gloo on the tensors' host memory."""
 
 import functools
 import warnings
 
 import torch
 import torch.distributed as dist
+import wrapt
 
 from cuda_emulator.native import on_host
 from cuda_emulator.operators import map_tensors, tensors_in
@@ -29,7 +26,12 @@ def install():
         for name in _OPERATORS:
             _c10d.impl(name, functools.partial(_run, name), "CUDA", allow_override=True)
     dist.init_process_group = _init_gloo
-    dist.Logger.set_runtime_stats_and_log = lambda self: None  # DDP times its steps with CUDA events in C++
+    wrapt.register_post_import_hook(_keep_tensors_on_device, "deepspeed.comm.torch")
+
+
+def _keep_tensors_on_device(module):
+    """Keep DeepSpeed from copying the arguments of a collective to the host and back, which it does only for gloo."""
+    module._needs_cpu_staging = lambda *args, **kwargs: False
 
 
 def _init_gloo(backend=None, *args, device_id=None, **kwargs):

@@ -2,6 +2,7 @@
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/Tensor.h>
 #include <ATen/detail/CUDAHooksInterface.h>
+#include <ATen/native/transformers/attention.h>
 #include <ATen/ops/_reshape_alias_native.h>
 #include <ATen/ops/as_strided_native.h>
 #include <ATen/ops/unfold_native.h>
@@ -11,6 +12,7 @@
 #include <pthread.h>
 #include <sys/mman.h>
 #include <unistd.h>
+#include <torch/csrc/distributed/c10d/reducer_timer.hpp>
 #include <torch/library.h>
 
 #include <atomic>
@@ -159,6 +161,11 @@ struct Hooks final : at::CUDAHooksInterface {
   }
 };
 
+// DDP times its steps. The timer of a CUDA build would record real events.
+struct Timer final : c10d::Timer {
+  std::optional<int64_t> measureDifference(Event, Event) override { return std::nullopt; }
+};
+
 // Operators that allocate or alias memory
 
 c10::Device resolve(std::optional<c10::Device> device) {
@@ -223,6 +230,12 @@ void unlock_pools() {
   pinned_pool.lock.unlock();
   device_pool.lock.unlock();
 }
+
+// Hides the warning that the kernels below override those of a CUDA build. PyTorch gives it only once.
+struct Silence final : c10::WarningHandler {
+  void process(const c10::Warning&) override {}
+} silence;
+auto* silenced = new c10::WarningUtils::WarningHandlerGuard(&silence);
 }  // namespace
 
 TORCH_LIBRARY_IMPL(aten, CUDA, m) {
@@ -241,9 +254,13 @@ TORCH_LIBRARY_IMPL(cuda_emulator, Autograd, m) { m.impl("on_host", torch::CppFun
 
 extern "C" {
 void register_device() {
-  // Importing torch has already created the stub hooks of a CPU build, so they are replaced in place.
+  delete silenced;
+  at::native::_fused_sdp_choice_stub.set_cuda_dispatch_ptr(nullptr);  // it would query the driver
+  // Importing torch has already created the hooks of its build, so they are replaced in place.
   static_assert(sizeof(Hooks) == sizeof(at::CUDAHooksInterface));
   new (const_cast<at::CUDAHooksInterface*>(&at::detail::getCUDAHooks())) Hooks;
+  auto make_timer = [](c10::Device) -> std::unique_ptr<c10d::Timer> { return std::make_unique<Timer>(); };
+  c10d::TimerRegistry()->Register(kCuda, make_timer, c10::REGISTRY_PREFERRED);
   c10::SetAllocator(kCuda, &device_allocator);
   pthread_atfork(lock_pools, unlock_pools, unlock_pools);
 }

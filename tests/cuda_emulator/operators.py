@@ -1,6 +1,7 @@
 """Runs the operators of CUDA tensors on the CPU."""
 
 import functools
+import warnings
 import weakref
 
 import torch
@@ -15,6 +16,10 @@ _SYNCHRONIZING = {
     "_local_scalar_dense", "nonzero", "equal", "masked_select", "_unique2", "unique_consecutive", "bincount",
 }  # fmt: skip
 _TAKE_CPU_INDICES = {"index", "index_put_", "_index_put_impl_"}
+_NATIVE = {  # in device.cpp
+    "empty.memory_format", "empty_strided", "resize_", "set_.source_Storage_storage_offset", "as_strided", "view",
+    "unfold", "_reshape_alias",
+}  # fmt: skip
 free_bytes = float("inf")  # A test may limit the temporary tensors of downloads.
 _registrations = []  # an operator stays registered while its Library is alive
 _resize_storage = torch.UntypedStorage.resize_
@@ -24,12 +29,27 @@ def install():
     fallback = torch.library.Library("_", "IMPL")
     fallback.fallback(_run, "CUDA")
     aten = torch.library.Library("aten", "IMPL")
-    aten.impl("copy_", _copy, "CUDA")
-    aten.impl("set_.source_Storage", _set_storage, "CUDA")
+    own = {"copy_": _copy, "set_.source_Storage": _set_storage}
+    with warnings.catch_warnings(action="ignore"):  # about overriding a kernel
+        for name in _real_kernels() - _NATIVE - own.keys():
+            aten.impl(name, functools.partial(_run_named, name), "CUDA", allow_override=True)
+        for name, kernel in own.items():
+            aten.impl(name, kernel, "CUDA", allow_override=True)
     _registrations.extend([fallback, aten])
     Tensor.record_stream = record_stream
     torch.UntypedStorage.resize_ = _resize
     torch.serialization.register_package(0, lambda storage: None, _load_storage)
+
+
+def _real_kernels():
+    """Return the names of the operators that have a kernel for real GPUs. A CPU build of PyTorch has none."""
+    names = torch._C._dispatch_get_registrations_for_dispatch_key("CUDA")
+    return {name.removeprefix("aten::") for name in names if name.startswith("aten::")}
+
+
+def _run_named(name, *args, **kwargs):
+    packet, _, overload = name.partition(".")
+    return _run(getattr(getattr(torch.ops.aten, packet), overload or "default"), *args, **kwargs)
 
 
 def tensors_in(value):

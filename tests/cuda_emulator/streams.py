@@ -67,8 +67,11 @@ def synchronize(device=None):
 
 
 class Stream:
+    device_type = 1  # CUDA's number in c10::DeviceType
+
     def __init__(self, device=None, priority=0):
         self.device = torch.device("cuda", device_index(device))
+        self.device_index = self.device.index
         self.stream_id = next(_stream_ids)
         self.clock = {}
 
