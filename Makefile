@@ -87,6 +87,7 @@ suite-unattended: $(STAMP)  ## a run survives four kinds of faults, and the advi
 	$(RUN) pytest -rP --show-capture=stdout tests/distributed/check_unattended.py
 
 suite-frameworks: $(STAMP)  ## install LLaMA-Factory, ms-swift and Axolotl, and train with each; needs a Hub tokenizer
+	$(RUN) pip install --quiet uv
 	$(RUN) pytest -rP --show-capture=stdout tests/frameworks/check_frameworks.py
 
 suite-benchmarks: $(STAMP)  ## run the benchmarks at a small size; needs root, a Hub model and the package dict-gcide

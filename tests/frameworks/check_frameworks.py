@@ -36,6 +36,7 @@ class Project:
         self.environment = {
             **os.environ,
             **NO_TELEMETRY,
+            "DISABLE_VERSION_CHECK": "1",  # LLaMA-Factory checks the version of Datasets
             "PATH": f"{install(recipe)}{os.pathsep}{os.environ['PATH']}",
             "PYTHONPATH": str(Path(__file__).with_name("probe")),
             "PROBE_DIRECTORY": str(path),

@@ -4,13 +4,13 @@ import json
 import os
 import subprocess
 import sys
-import sysconfig
 from dataclasses import dataclass
 from pathlib import Path
 
 PROJECT = Path(__file__).parents[2]
 ENVIRONMENTS = Path(os.environ.get("FRAMEWORK_ENVIRONMENTS") or PROJECT / ".frameworks").absolute()
-TORCH = "torch==2.13.0"
+# The first two pin releases that do not work on Python 3.14, and ms-swift needs torch.jit.script.
+OVERRIDES = {"axolotl": "zstandard>=0.25", "llamafactory": "datasets>=4.4", "ms-swift": "torch<2.15"}
 NUM_EXAMPLES = 400
 NO_TELEMETRY = {
     "DO_NOT_TRACK": "1", "AXOLOTL_DO_NOT_TRACK": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "USE_HF": "1",
@@ -60,7 +60,7 @@ AXOLOTL = {
 
 def axolotl(**changes):
     commands = ("axolotl", "train", "train.yaml"), ("axolotl", "merge-lora", "train.yaml")
-    return Recipe("axolotl", "0.19.0", AXOLOTL | changes, *commands, "out/merged", ("--epochs", "1"), bool(changes))
+    return Recipe("axolotl", "0.21.0", AXOLOTL | changes, *commands, "out/merged", ("--epochs", "1"), bool(changes))
 
 
 RECIPES = {
@@ -89,31 +89,14 @@ RECIPES = {
 
 
 def install(recipe):
-    """Create the framework's virtual environment if needed and return its `bin` directory.
-
-    All environments share a single PyTorch installation.
-    """
-    torch = _environment("torch", TORCH)
-    return _environment(recipe.package, f"{recipe.package}=={recipe.version}", "-e", str(PROJECT), base=torch) / "bin"
-
-
-def _environment(name, *requirements, base=None):
-    path = ENVIRONMENTS / name
-    stamp, wanted = path / "installed", json.dumps([*requirements, (PROJECT / "pyproject.toml").read_text()])
-    if stamp.exists() and stamp.read_text() == wanted:
-        return path
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", path], check=True)
-    pip = [sys.executable, "-m", "pip", "--python", path / "bin" / "python", "--quiet"]
-    if base:
-        (_site_packages(path) / "torch.pth").write_text(str(_site_packages(base)))
-    subprocess.run([*pip, "install", "--no-compile", TORCH, *requirements], check=True)
-    if base:  # PyPI's builds of these do not load beside the CPU build of PyTorch, and text models need neither
-        subprocess.run([*pip, "uninstall", "--yes", "torchvision", "torchaudio"], check=True)
-    if name == "llamafactory":
-        (_site_packages(path) / "torchaudio.py").touch()
-    stamp.write_text(wanted)
-    return path
-
-
-def _site_packages(environment):
-    return Path(sysconfig.get_path("purelib", "venv", {"base": str(environment)}))
+    """Create the framework's virtual environment if needed and return its `bin` directory."""
+    path = ENVIRONMENTS / recipe.package
+    requirements = [f"{recipe.package}=={recipe.version}", "-e", str(PROJECT)]
+    stamp, wanted = path / "installed", json.dumps([*requirements, OVERRIDES, (PROJECT / "pyproject.toml").read_text()])
+    if not stamp.exists() or stamp.read_text() != wanted:
+        uv = [sys.executable, "-m", "uv", "--quiet"]
+        subprocess.run([*uv, "venv", "--clear", "--python", sys.executable, path], check=True)
+        (overrides := path / "overrides.txt").write_text(OVERRIDES.get(recipe.package, ""))
+        subprocess.run([*uv, "pip", "install", "--python", path, "--overrides", overrides, *requirements], check=True)
+        stamp.write_text(wanted)
+    return path / "bin"

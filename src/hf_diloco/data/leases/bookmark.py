@@ -3,7 +3,7 @@
 A bookmark is two lines of text. The first holds the trained positions. The second says which file each position belongs
 to, so the new run may have other files and sources. It is long and rarely changes, so the syncer sends it separately.
 
-The new run needs the same seed, and repeats the data of about two merge intervals.
+The new run takes over the seed, and repeats the data of about two merge intervals.
 """
 
 from dataclasses import replace
