@@ -2,6 +2,7 @@
 
 import os
 import threading
+from concurrent.futures import Future
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -326,6 +327,29 @@ def test_hub_gets_the_best_model_of_output_dir(tmp_path, scripted, hub, order):
         hub.uploads.clear()
         trainers[1].push_to_hub()
         assert len(hub.uploads) == 1
+
+
+def test_background_upload_of_a_worse_model_cannot_arrive_after_the_best(tmp_path, scripted, hub, monkeypatch):
+    class SlowUpload(Future):
+        """Arrives only when someone waits for it."""
+
+        def __init__(self, *, folder_path, **_):
+            super().__init__()
+            self.weights = weights(folder_path)
+
+        def exception(self, timeout=None):
+            if not self.done():
+                hub.uploads.append(self.weights)
+                self.set_result(None)
+            return super().exception(timeout)
+
+    monkeypatch.setattr(HfApi, "upload_folder", staticmethod(SlowUpload))
+    monkeypatch.setattr("transformers.trainer.upload_folder", SlowUpload, raising=False)
+    worse, best = finished_learners([tmp_path] * 2, scripted, [0.7, 0.5])
+    uploads = [trainer.push_to_hub(blocking=False) for trainer in (worse, best)]
+    for upload in reversed(uploads):
+        assert upload.exception() is None
+    assert_same(hub.uploads[-1], best.model.state_dict())
 
 
 @pytest.mark.parametrize(("places", "errors"), [("aa", [0.5, 0.5]), ("ab", [0.7, 0.5])])

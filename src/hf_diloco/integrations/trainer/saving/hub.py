@@ -8,8 +8,7 @@ uploads, even if another learner found that model.
 
 At the end of the run, the syncer chooses the learner that uploads, also if the scripts have stopped early. It
 prefers the one that has the best checkpoint. Nothing is uploaded if that learner fails. A learner with a better model
-waits for that upload and then replaces it. With `push_to_hub(blocking=False)` it cannot wait, so the two uploads may
-arrive in either order.
+waits for that upload and then replaces it. To keep that order, such uploads also block with `blocking=False`.
 """
 
 import contextlib
@@ -17,6 +16,7 @@ import inspect
 import logging
 import weakref
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
@@ -82,7 +82,10 @@ class HubUpload:
             return original(*args, **kwargs)  # other ranks only take part in saving
         if is_ranked and self._claim_upload():
             with contextlib.ExitStack() as upload, temporarily(self, "_upload", upload):
-                return original(*args, **kwargs)
+                returned = original(*args, **kwargs)
+                if isinstance(returned, Future):
+                    returned.exception()  # This waits without raising, so the turn lasts until the upload has ended.
+                return returned
         self._trainer.save_model(_internal_call=True)  # as the other ranks do in `original`
         if self._has_finished:
             logger.info("Skipping push_to_hub: the syncer did not choose this learner to upload the model.")
