@@ -1,9 +1,12 @@
 """A script that starts again continues from its checkpoints, and saves nothing that lacks the steps it has missed."""
 
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
+from huggingface_hub import HfApi, ModelCard
 from safetensors.torch import load_file
 from trainers import adapter, make_trainer
 from transformers import TrainerCallback
@@ -114,7 +117,7 @@ class Averages(TrainerCallback):
             self.weights[name].lerp_(value, 0.1)
 
 
-def test_average_is_saved_after_a_restart_only_if_it_has_the_missed_steps(run, tmp_path):
+def test_average_is_saved_after_a_restart_only_if_it_has_the_missed_steps(run, tmp_path, monkeypatch):
     def train(run, max_steps):
         trainer, late = run.trainer(0, max_steps=max_steps, learning_rate=0.01), Averages()
         trainer.add_callback(early := Averages(copy_of(trainer.model.state_dict())))
@@ -129,14 +132,27 @@ def test_average_is_saved_after_a_restart_only_if_it_has_the_missed_steps(run, t
     trainer, early, late = train(run(may_extend=True), 20)
     pruned = {name: value * (torch.rand(value.shape) < 0.2) for name, value in trainer.model.state_dict().items()}
     trainer.model.load_state_dict(early)
-    for save in (trainer.save_model, trainer.model.save_pretrained):
+    uploads = []
+
+    def create_repo(repo_id, **_):
+        return SimpleNamespace(repo_id=repo_id)
+
+    monkeypatch.setattr(HfApi, "create_repo", staticmethod(create_repo))
+    monkeypatch.setattr("transformers.modeling_utils.create_repo", create_repo, raising=False)  # older releases
+    monkeypatch.setattr("transformers.modeling_utils.create_and_tag_model_card", lambda *_, **__: ModelCard(""))
+    monkeypatch.setattr(trainer.model, "_upload_modified_files", lambda path, *_, **__: uploads.append(path))
+    push = partial(trainer.model.save_pretrained, push_to_hub=True)
+    for save in (trainer.save_model, trainer.model.save_pretrained, push):
         with pytest.raises(UnsupportedError, match="create it after the first training step"):
-            save(tmp_path / "stale")
+            save(str(tmp_path / "stale"))
     assert not (tmp_path / "stale").exists()
     for weights in (late, pruned):
         trainer.model.load_state_dict(weights)
         trainer.save_model(tmp_path / "sound")
         torch.testing.assert_close(load_file(tmp_path / "sound" / "model.safetensors"), weights)
+        push(str(tmp_path / "pushed"))
+        torch.testing.assert_close(load_file(Path(uploads.pop(), "model.safetensors")), weights)
+    assert not uploads
 
 
 def test_search_is_refused_and_a_single_trial_trains(run, monkeypatch):

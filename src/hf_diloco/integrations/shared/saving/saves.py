@@ -107,7 +107,7 @@ class SaveGuard:
         """
         if getattr(_thread, "is_saving", False) or Path(directory).is_file():
             return write(directory)
-        self._check(None if isinstance(weights, nn.Module) and weights in self._models else weights)
+        self._check_weights(weights)
         with unguarded():  # Trainer and wrapper models make nested save_pretrained calls
             if (self._is_writer or on_all_ranks) and not self._owns(directory):
                 result = self._result()
@@ -130,6 +130,9 @@ class SaveGuard:
         """Deactivate the guard. This also happens when the guard is garbage collected. Safe to call more than once."""
         _guards.pop(self, None)
 
+    def _check_weights(self, weights: Weights) -> None:
+        self._check(None if isinstance(weights, nn.Module) and weights in self._models else weights)
+
     def _report_local_save(self) -> None:
         if self._has_stopped and self.local_save is not None and self._is_writer:
             lifecycle.report(lifecycle.EventKind.SAVED_LOCAL, str(self.local_save.directory))
@@ -150,11 +153,14 @@ def _override(kind: type) -> None:
 def _save_pretrained(original: Any, *args: Any, **kwargs: Any) -> Any:
     if not args and "save_directory" in kwargs:
         args = (kwargs.pop("save_directory"),)
-    if args and not kwargs.get("push_to_hub"):  # the repository is named after the directory
+    if args:
         saver = original.__self__
         weights = kwargs.get("state_dict") or (saver if isinstance(saver, nn.Module) else {})
         for guard in reversed(list(_guards)):
             if guard._owns(args[0]) or guard._covers(saver):
+                if kwargs.get("push_to_hub"):  # This cannot be staged: the repository is named after the directory.
+                    guard._check_weights(weights)
+                    break
                 return guard.save(
                     lambda directory: original(directory, *args[1:], **kwargs), args[0], weights, on_all_ranks=True
                 )
