@@ -5,13 +5,11 @@ from __future__ import annotations
 import contextlib
 import functools
 import ipaddress
-import logging
 import math
 import os
 import pkgutil
 import re
 import shlex
-import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from typing import Any, NoReturn
@@ -22,8 +20,6 @@ from hf_diloco.core.settings import annotations_of, require, require_types
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.limits import MAX_CONFIG_BYTES, check_limits, read_text
 from hf_diloco.systems import permission_bits
-
-logger = logging.getLogger(__name__)
 
 TRANSPORTS = ("auto", "rpc", "direct")
 TRANSPORT_VARIABLE = "HF_DILOCO_TRANSPORT"
@@ -335,8 +331,7 @@ def _is_host(text: str) -> bool:
 def read_secret_file(path: str | os.PathLike[str], *, repair: bool = False) -> str:
     """Return the text of a file that only its owner may access.
 
-    Any mode is accepted on a read-only mount, such as a Kubernetes or Docker secret, where it cannot be changed. A
-    file that the user has put on a file system that ignores modes causes a warning.
+    Any mode is accepted on a read-only mount, such as a Kubernetes or Docker secret, where it cannot be changed.
 
     Args:
         path: The file. A byte order mark, as Windows tools write it, is removed.
@@ -354,9 +349,10 @@ def read_secret_file(path: str | os.PathLike[str], *, repair: bool = False) -> s
                     os.fchmod(file.fileno(), mode & 0o700)
                 mode = permission_bits(file.fileno())
             is_exposed = mode & 0o077 and not os.fstatvfs(file.fileno()).f_flag & os.ST_RDONLY
-            if is_exposed and _check_modes_work(os.path.dirname(os.path.realpath(path))):
+            if is_exposed:
                 raise ConfigError(
-                    f"{path} holds a secret but is accessible to other users (mode {mode:04o}). "
+                    f"{path} holds a secret but is accessible to other users (mode {mode:04o}). If its file system "
+                    "ignores permissions, as a Windows drive under WSL does, first move it to another disk. "
                     f"Run: chmod 600 {shlex.quote(str(path))}"
                 )
             return read_text(file.fileno(), MAX_CONFIG_BYTES).strip()
@@ -383,25 +379,6 @@ def open_private(path: str, flags: int) -> int:
             "this one, pass --mirror, which stores no credentials."
         )
     return descriptor
-
-
-@functools.cache
-def _check_modes_work(directory: str) -> bool:
-    """Return whether a file in ``directory`` can be private, and warn once if it cannot."""
-    try:
-        with tempfile.NamedTemporaryFile(dir=directory, prefix=".probe-") as probe:
-            with contextlib.suppress(OSError):
-                os.chmod(probe.name, 0o600)
-            if not os.stat(probe.name).st_mode & 0o077:
-                return True
-    except OSError:  # unknown, because this user cannot write there
-        return True
-    logger.warning(
-        "The file system of %s ignores permissions, so other users of that disk can read the credentials in it. If you "
-        "do not trust them, use a directory on another disk.",
-        directory,
-    )
-    return False
 
 
 def _parse(name: str, value: str, kind: str) -> Any:

@@ -49,15 +49,22 @@ def test_group_access_to_secret_files_is_removed(tmp_path):
         directory.read_or_make_token()
 
 
-def test_file_system_without_permissions_causes_one_warning(tmp_path, monkeypatch, caplog):
-    directory = RunDirectory(tmp_path)
-    token = directory.read_or_make_token()
+def test_secrets_on_a_file_system_without_permissions_are_refused_until_they_are_moved(tmp_path, monkeypatch):
+    exposed = RunDirectory(tmp_path / "shared")
+    token = exposed.read_or_make_token()
     chmod = os.chmod
-    monkeypatch.setattr(os, "chmod", lambda path, _mode: chmod(path, 0o777))
-    for path in (directory.token, directory.certificate):
-        os.chmod(path, 0o600)
-    assert directory.read_or_make_token() == token == read_secret_file(directory.token)
-    assert caplog.text.count("ignores permissions") == 1
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "chmod", lambda path, _mode: chmod(path, 0o777))
+        for path in (exposed.token, exposed.certificate):
+            os.chmod(path, 0o600)
+        with pytest.raises(ConfigError, match="move it to another disk"):
+            read_secret_file(exposed.token)
+        with pytest.raises(ConfigError, match="move it to another disk"):
+            exposed.read_or_make_token()
+    moved = RunDirectory(exposed.path.rename(tmp_path / "home"))
+    for path in (moved.token, moved.certificate):
+        path.chmod(0o600)
+    assert moved.read_or_make_token() == token == read_secret_file(moved.token)
 
 
 @pytest.mark.parametrize("protocol", [0, pickle.HIGHEST_PROTOCOL])
