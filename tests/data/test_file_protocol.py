@@ -219,15 +219,16 @@ def new_run(bookmark, files=FILES, **changes):
     return world
 
 
-def test_new_runs_continue_from_the_bookmark_of_a_checkpoint():
+@pytest.mark.parametrize("seeds", [(0, 0), (1, 2)])
+def test_new_runs_continue_from_the_bookmark_of_a_checkpoint(seeds):
     (world := make_world()).run(until=5)
     trained = set()
-    for _ in range(2):
+    for seed in seeds:
         bookmark = world.learners[0].cursor.bookmark
         num_before = len(trained)
         trained |= world.in_global_model().keys()
         assert len(trained) > num_before + 5 * BATCH
-        (world := new_run(bookmark)).run(until=5)
+        (world := new_run(bookmark, seed=seed)).run(until=5)
     world.run()
     assert {example for epoch, example in trained | world.reads().keys() if epoch == 0} == examples_of(FILES)
     assert len(trained & world.reads().keys()) <= len(SPEEDS) * max(FILES.values())
@@ -235,13 +236,13 @@ def test_new_runs_continue_from_the_bookmark_of_a_checkpoint():
     assert (coverage.num_examples, coverage.num_repeated, world.warnings) == (SIZE, 0, [])
 
 
-@pytest.mark.parametrize("change", ["files", "seed", "text"])
+@pytest.mark.parametrize("change", ["files", "text"])
 def test_new_run_starts_over_if_the_bookmark_does_not_fit(change):
     (world := make_world()).run(until=5)
     bookmark = world.learners[0].cursor.bookmark
     bookmark = bookmark.replace("[[", "[[-1") if change == "text" else bookmark
     files = {f"other-{file}": length for file, length in FILES.items()} if change == "files" else FILES
-    world = new_run(bookmark, files, seed=int(change == "seed"))
+    world = new_run(bookmark, files)
     assert finish(world)[1] == examples_of(files)
     assert ["read from its start" in text for text in world.warnings] == [True]
 

@@ -220,12 +220,12 @@ def test_new_run_continues_a_stream_that_an_earlier_run_has_read_in_order(run):
     assert batches(later) == batches(plain)[8:]
 
 
-@pytest.mark.parametrize("num_shards", [6, 4])
-def test_checkpoint_holds_the_position_in_an_unchanged_stream_of_shards(run, num_shards):
+@pytest.mark.parametrize(("num_shards", "seed"), [(6, 42), (6, 7), (4, 42)])
+def test_checkpoint_holds_the_position_in_an_unchanged_stream_of_shards(run, num_shards, seed):
     first, second = run(), run("second")
     earlier = learner(first, 0, stream(96, 6), max_steps=8, save_strategy="steps", save_steps=8)
     first.train(earlier)
-    later = learner(second, 0, stream(96, num_shards), max_steps=10)
+    later = learner(second, 0, stream(96, num_shards), max_steps=10, seed=seed)
     second.train(later, resume_from_checkpoint=f"{earlier.args.output_dir}/checkpoint-8")
     assert any("read from its start" in str(line) for line in second.lines("warning")) == (num_shards != 6)
 

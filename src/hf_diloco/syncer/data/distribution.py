@@ -8,9 +8,11 @@ from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 
+import msgspec
+
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.data.leases.bookmark import read_bookmark
-from hf_diloco.data.leases.catalog import digest_of
+from hf_diloco.data.leases.bookmark import Bookmark, read_bookmark
+from hf_diloco.data.leases.catalog import Catalog, digest_of
 from hf_diloco.data.leases.coverage import Coverage, describe_sum
 from hf_diloco.data.leases.identity import describe_dataset, find_dataset
 from hf_diloco.data.leases.ledger import DataLedger
@@ -103,6 +105,7 @@ class Distribution:
         else:
             spec = spec.in_units_of(self._ledger.state.datasets[spec.dataset].spec)
         if bookmark:
+            spec = _with_seed_of(bookmark, spec)
             _start_from(self._ledger, bookmark, spec)
             spec = self.as_stored(spec)
         if spec.shards is not None:
@@ -274,12 +277,12 @@ class Distribution:
         """Return the bookmark of a learner that resumes a stream of files, or warn that it does not fit."""
         if spec.shards is None or not spec.start:
             return ""
-        data = read_bookmark(bookmark, spec)
+        data = read_bookmark(bookmark, _with_seed_of(bookmark, spec))
         if data is not None and data.catalog is not None and matched(data.catalog, spec.shards):
             return bookmark
         self._tape.warn(
-            f"The checkpoint of learner {learner_id} holds no position for these files and this seed, so the "
-            "stream is read from its start, in a new order.",
+            f"The checkpoint of learner {learner_id} holds no position for these files, so the stream is read from "
+            "its start, in a new order.",
             [learner_id],
         )
         return ""
@@ -354,6 +357,16 @@ def _since_last_beginning(tape: Iterable[events.Event]) -> Iterator[events.Event
 def _record_merge(ledger: DataLedger, merge: events.Round) -> None:
     for one in merge.participants:
         ledger.merged(one.learner_id, one.incarnation, merge.fragment_index, one.at_step, one.steps)
+
+
+def _with_seed_of(bookmark: str, spec: DataSpec) -> DataSpec:
+    """Give a stream the seed of the order that a bookmark refers to. An unseeded script has another in each process."""
+    position, _, files = bookmark.partition("\n")
+    try:
+        start = msgspec.json.decode(position, type=Bookmark).start
+        return spec._replace(seed=msgspec.json.decode(files, type=Catalog).seed - start)
+    except msgspec.DecodeError:
+        return spec
 
 
 def _start_from(ledger: DataLedger, bookmark: str, spec: DataSpec) -> None:
