@@ -160,7 +160,7 @@ def _substitutes() -> dict[object, object]:
         concurrent.futures.wait: threads.wait_for_futures,
         secrets: SimpleNamespace(token_hex=lambda size: scheduler.rng.randbytes(size).hex()),
         uuid: _like(uuid, uuid4=lambda: uuid.UUID(bytes=scheduler.rng.randbytes(16))),
-        os: _like(os, fsync=disk.fsync, fdatasync=disk.fsync, getpid=lambda: current_process().pid, kill=send_signal),
+        os: _like(os, fsync=disk.fsync, fdatasync=disk.fsync, getpid=_process_id, kill=send_signal),
         typing: _like(typing, get_type_hints=functools.cache(typing.get_type_hints)),  # only saves time
         shutil: _like(shutil, disk_usage=disk.usage),
         fcntl: _like(fcntl, flock=disk.flock),
@@ -181,6 +181,11 @@ class _Module(SimpleNamespace):
 
 def _like(module: ModuleType, **changed: object) -> SimpleNamespace:
     return _Module(**vars(module) | changed)
+
+
+def _process_id() -> int:
+    """Return the id of the simulated process, or the real one in an exit handler."""
+    return process.pid if (process := current_process()) else os.getpid()
 
 
 def send_signal(pid: int, number: int) -> None:
