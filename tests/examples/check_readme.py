@@ -55,6 +55,7 @@ For an unedited script, or to restart a learner when it fails, use:
   hf-diloco join 127.0.0.1:* --token-file *runs/a/token train.py
 One step of the recipe has 16 examples (--recipe-batch-size).
 finished · step 40 of 40 · * merges, the last from learner*
+  damping: * of * merges whitened
   network: * received, * sent
   learner 0: finished, loss *, * tokens merged, lr *
   learner 1: finished, loss *, * tokens merged, lr *
@@ -66,6 +67,7 @@ Learner 0 spent * from joining to its first step, * training and * finishing
 Learner 1 spent * from joining to its first step, * training and * finishing
 Merged work of learners 0, 1: *%, *%
 Time of 2 machines: *% merged, 0% lost, *% absent, *% starting or waiting
+Damping: * of * merges whitened
 * merges, mean participants *, total traffic *B
 To free *, delete the checkpoints: rm -r -- runs/a/checkpoints*
 That keeps the model and the report, but the run can no longer be extended, rolled back or branched.
