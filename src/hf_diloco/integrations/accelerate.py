@@ -16,8 +16,10 @@ from hf_diloco.data.partition.datasets import num_shards_of
 from hf_diloco.data.tokens import UncopiedHook
 from hf_diloco.errors import DiLoCoError, UnsupportedError
 from hf_diloco.integrations.loop import attached
+from hf_diloco.integrations.loop.data import LoopData
 from hf_diloco.integrations.loop.length import given_length
 from hf_diloco.integrations.loop.loaders import Batches, OwnBatches, find_original, intercept, set_pass_length
+from hf_diloco.integrations.loop.models import is_in_training_mode
 from hf_diloco.integrations.loop.schedule import fixed_phases
 from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
 from hf_diloco.integrations.shared.distribution import wants_distribution
@@ -138,6 +140,9 @@ class DiLoCo:
         self._loaded: dict[str, int] = {}  # checkpoint state for the next `with` block
         self._cleanup = Hooks()
         self._missed_training: MissedTraining | None = None  # until the first block has ended its training
+        self._was_in_training_mode = False
+        self._trusts_mode = True  # until the script trains in a pass that began in evaluation mode
+        self._is_evaluating = False  # in such a pass
         with private_names():
             self._register()
         if not plugin.syncer:
@@ -174,6 +179,8 @@ class DiLoCo:
             self._cleanup = cleanup.pop_all()
         self._session = session
         self._loaded = {}
+        self._is_evaluating = False
+        self._in_training_mode()
         # Accelerate may stop stepping a restored scheduler that has counted the run's corrections as steps.
         self._watches_scheduler = num_steps(setup.scheduler) == 0
         self._scheduler_step: int | None = None  # after the first update, until the second
@@ -207,7 +214,9 @@ class DiLoCo:
         is_update = session.num_pending > 0 and not session.member.has_ended
         if is_update:
             self._check_scheduler()
-        if session.data is not None and not session.member.has_ended:
+        if self._is_evaluating:
+            self._trusts_mode = False
+        elif session.data is not None and not session.member.has_ended:
             session.data.check_reads()
         continues = session.step(loss)
         if is_update:
@@ -292,9 +301,38 @@ class DiLoCo:
         # Without gradients, the script evaluates on its training set.
         is_training = original is self._setup.dataloader and torch.is_grad_enabled()
         set_pass_length(loader, None)
-        return data.batches(num_skipped) if data and is_training else None
+        if not (data and is_training):
+            return None
+        # from_pretrained returns a model in evaluation mode, and some scripts train it that way.
+        if not self._in_training_mode() and self._was_in_training_mode and self._trusts_mode:
+            return self._evaluation_batches(loader, own_batches, data, num_skipped)
+        self._is_evaluating = False
+        return data.batches(num_skipped)
+
+    def _evaluation_batches(self, loader: Any, own_batches: OwnBatches, data: LoopData, num_skipped: int) -> Batches:
+        """Yield the dataloader's own batches. If the script trains on one, continue with this learner's share."""
+        num_read = 0
+        self._is_evaluating = True
+        try:
+            for batch in own_batches():
+                num_read += 1
+                yield batch
+                if not self._trusts_mode:
+                    break
+            else:
+                return
+        finally:
+            self._is_evaluating = False
+        loader.end()  # Accelerate does this only after the last batch.
+        yield from data.batches(num_skipped + num_read)
+
+    def _in_training_mode(self) -> bool:
+        is_training = is_in_training_mode(extract_model_from_parallel(self._setup.model, keep_torch_compile=False))
+        self._was_in_training_mode |= is_training
+        return is_training
 
     def _backward(self, backward: Callable[..., Any], loss: Any, **kwargs: Any) -> Any:
+        self._trusts_mode &= not self._is_evaluating
         if self._session and self._session.data:
             self._session.data.mark_trained()
         return backward(self._session.scaled(loss) if self._session else loss, **kwargs)

@@ -29,7 +29,7 @@ from hf_diloco.integrations.loop.loaders import (
     likely_training_loader,
     set_pass_length,
 )
-from hf_diloco.integrations.loop.models import frozen_for_now, trainable
+from hf_diloco.integrations.loop.models import frozen_for_now, is_in_training_mode, trainable
 from hf_diloco.integrations.loop.trackers import init_trackers
 from hf_diloco.integrations.loop.training import AttachedTraining
 from hf_diloco.integrations.shared.membership import check_token, inner_optimizer
@@ -200,7 +200,7 @@ class AttachedLoop:
     def _in_training_mode(self) -> bool:
         unwrap = partial(self._accelerator.unwrap_model, keep_torch_compile=False)
         models = [self.training.model] if self.training else map(unwrap, self._accelerator._models)
-        is_training = any(part.training for model in models for part in list(model.children()) or [model])
+        is_training = any(map(is_in_training_mode, models))
         self._was_in_training_mode |= is_training
         return is_training
 

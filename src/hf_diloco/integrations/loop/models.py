@@ -68,3 +68,8 @@ def trainable(parameters: list[nn.Parameter]) -> Iterator[None]:
 
 def _has_low_precision(models: list[nn.Module]) -> bool:
     return any(one.requires_grad and one.dtype != torch.float32 for model in models for one in model.parameters())
+
+
+def is_in_training_mode(model: nn.Module) -> bool:
+    """Return whether any part of an unwrapped model is in training mode. A script may set the mode of each part."""
+    return any(part.training for part in list(model.children()) or [model])
