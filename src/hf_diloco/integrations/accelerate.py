@@ -307,6 +307,7 @@ class DiLoCo:
         if not self._in_training_mode() and self._was_in_training_mode and self._trusts_mode:
             return self._evaluation_batches(loader, own_batches, data, num_skipped)
         self._is_evaluating = False
+        data.check_previous_pass()
         return data.batches(num_skipped)
 
     def _evaluation_batches(self, loader: Any, own_batches: OwnBatches, data: LoopData, num_skipped: int) -> Batches:

@@ -1,6 +1,7 @@
 """Tests that a loop inside `with DiLoCo(...)` can evaluate on its training dataloader."""
 
 import pytest
+import torch
 from test_attached_loop import (
     ALL_EXAMPLES,
     BATCH_SIZE,
@@ -13,6 +14,7 @@ from test_attached_loop import (
 )
 
 from hf_diloco import DiLoCo, DiLoCoPlugin
+from hf_diloco.errors import UnsupportedError
 
 __all__ = ["accelerator"]
 
@@ -69,5 +71,28 @@ def test_model_that_is_never_in_training_mode_trains_each_example_once_per_epoch
             for batch in script.loader:
                 script.train_on(batch)
                 diloco.step()
+    assert sorted(script.seen) == ALL_EXAMPLES
+    assert_holds_global(run, script.model)
+
+
+def read_before_each_epoch(run, script, *, has_gradients):
+    with block(run, script) as diloco:
+        for _ in range(NUM_EPOCHS):
+            with torch.set_grad_enabled(has_gradients):
+                assert sum(len(batch) for batch in script.loader) == SIZE
+            for batch in script.loader:
+                script.train_on(batch)
+                diloco.step()
+
+
+def test_pass_that_uses_up_an_epoch_is_refused_before_training(run, accelerator):
+    script = Script(accelerator())
+    with pytest.raises(UnsupportedError, match=r"with torch\.no_grad\(\)"):
+        read_before_each_epoch(run(), script, has_gradients=True)
+    assert not script.seen
+
+
+def test_pass_without_gradients_uses_up_no_epoch(run, accelerator):
+    read_before_each_epoch(run := run(), script := Script(accelerator()), has_gradients=False)
     assert sorted(script.seen) == ALL_EXAMPLES
     assert_holds_global(run, script.model)

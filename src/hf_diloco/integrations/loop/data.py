@@ -54,6 +54,7 @@ class LoopData:
         self._is_reading_ahead = False  # the loop has not trained on the last batch
         self._has_stepped = False  # since the last batch
         self._is_in_pass = False
+        self._has_completed_pass = False  # The loop has read the latest pass to its end.
         self._pass_end_step: float | None = None
         self._has_checked_reads = False
 
@@ -101,6 +102,18 @@ class LoopData:
             )
         self._has_checked_reads = True
 
+    def check_previous_pass(self) -> None:
+        """Raise ``UnsupportedError`` if the loop has read its share of an epoch without training on it.
+
+        The next step would report all of those batches as trained, so the run could end before they are.
+        """
+        has_only_read = self._has_completed_pass and self.num_untrained > self._accelerator.gradient_accumulation_steps
+        if has_only_read and self._member.position.is_by_epochs and not self.may_skip:
+            raise UnsupportedError(
+                "The loop has read the dataloader given to DiLoCo to its end without training, which uses up one of "
+                "the run's epochs. Put such a pass, including its `for` line, inside `with torch.no_grad():`."
+            )
+
     def batches(self, num_skipped: int = 0) -> Generator[Any]:
         """Yield one dataloader pass. If the run length is set in steps, the pass is ``num_skipped`` batches shorter."""
         if not self.counts_passes:
@@ -109,6 +122,7 @@ class LoopData:
             self.epoch += 1
         self._put_back()
         self._is_probing = self._is_in_pass = True
+        self._has_completed_pass = False
         self._pass_end_step = None
         self._loader.begin()
         try:
@@ -134,6 +148,7 @@ class LoopData:
                     self._untrained.append(batch)
                 yield copy.copy(batch.inputs) if self._is_probing else batch.inputs  # the loop may pop its labels
                 if self._ends_pass(is_last, number):
+                    self._has_completed_pass = True
                     return
         finally:
             self._is_in_pass = False
