@@ -5,6 +5,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from itertools import takewhile
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
@@ -88,8 +89,9 @@ def keys_of(
 
 def source_name(labels: Sequence[str]) -> str:
     """Return the last two parts of the directory that the files of a source have in common, if there is one."""
-    directory = os.path.commonprefix(labels).rpartition("/")[0]  # noqa: RUF071 (labels may be URLs)
-    parts = [part.rpartition("@")[2] for part in directory.split("/")]  # without a password before a host name
+    levels = zip(*(label.split("/")[:-1] for label in labels), strict=False)  # labels may be URLs
+    shared = takewhile(lambda names: len(set(names)) == 1, levels)
+    parts = [names[0].rpartition("@")[2] for names in shared]  # without a password before a host name
     return "/".join(filter(None, parts[-2:]))
 
 
