@@ -48,7 +48,8 @@ def test_faulty_learner_benchmark_runs(tmp_path):
 
 def test_short_recipe_loses_no_more_without_accumulation(tmp_path):
     output = run_benchmark("grid.py --cells short --seeds 41 --results new.jsonl", tmp_path)
-    without, divided = (figures(output, rf"short-{name}-accumulation \| \| # %")[0] for name in ("without", "with"))
+    pattern = "short-{}-accumulation, seed 41: the loss changes by #%"
+    without, divided = (figures(output, pattern.format(name))[0] for name in ("without", "with"))
     # The seeds of either cell are up to 6.5 points apart.
     assert without < divided + 6.5
 

@@ -20,8 +20,11 @@ from packaging.version import Version
 ROOT = Path(__file__).resolve().parents[2]
 STREAM_TESTS = ["tests/data/test_sharding.py", "tests/data/test_file_reader.py"]
 ADAPTER_TESTS = [
-    f"tests/integrations/test_{name}.py"
-    for name in ("adapter", "outputs", "user_files", "run_length", "custom_loaders")
+    "tests/integrations/test_adapter.py",
+    "tests/integrations/data/test_custom_loaders.py",
+    "tests/integrations/recipe/test_run_length.py",
+    "tests/integrations/saving/test_outputs.py",
+    "tests/integrations/saving/test_user_files.py",
 ]
 UV_LIMITS = ("UV_CONSTRAINT", "UV_OVERRIDE", "UV_EXCLUDE_NEWER", "UV_RESOLUTION")
 PRINT_VERSIONS = """
