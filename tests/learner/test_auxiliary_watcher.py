@@ -8,6 +8,7 @@ from peft import LoraConfig, get_peft_model
 from support.watched_model import WatchedModel
 from torch import nn
 
+from hf_diloco.errors import UnsupportedError
 from hf_diloco.learner.model.parameters import ModelParameters
 
 pytestmark = pytest.mark.fast
@@ -36,7 +37,6 @@ def test_only_changed_and_usable_tensors_are_sent(caplog):
     model.grows = torch.zeros(3)
     model.retyped = torch.ones(2).long()
     model.breaks[0] = torch.nan
-    model.register_buffer("new", torch.zeros(1))
     model.flag.fill_(True)
     model.bias.data[1] += 1
     model.assigned = frozen(3).fill_(2)
@@ -47,8 +47,18 @@ def test_only_changed_and_usable_tensors_are_sent(caplog):
     model.table[1] = 1
     assert watched.end().keys() == {*expected, "table", *parameters.running()}
     misfits, broken = caplog.messages
-    assert "3 buffers or frozen parameters (the first: 'grows') are new or have changed" in misfits
+    assert "2 buffers or frozen parameters (the first: 'grows') are new or have changed" in misfits
     assert "1 buffers or frozen parameters (the first: 'breaks') hold NaN" in broken
+
+
+def test_buffer_that_appears_later_is_refused_at_the_next_check():
+    model = nn.Linear(2, 2)
+    model.register_buffer("center", None)
+    watched = WatchedModel(ModelParameters(model))
+    watched.steps(5)
+    model.center = torch.ones(2)
+    with pytest.raises(UnsupportedError, match="'center' was missing or empty"):
+        watched.steps(3)
 
 
 def test_changing_base_of_an_adapter_warns_at_once_and_is_not_sent(caplog):

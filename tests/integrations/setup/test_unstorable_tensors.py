@@ -51,31 +51,38 @@ def test_inactive_adapter_must_be_frozen(run):
     assert len(run.lines("join")) == 1
 
 
-def observed_model(*, is_persistent=True):
+@pytest.fixture(params=["empty", "missing"])
+def before(request):
+    """The state of the buffer of `observed_model` before the first batch."""
+    return request.param
+
+
+def observed_model(before, *, is_persistent=True):
     """Return a model with a buffer that gets its size from the first batch."""
 
     def observe(module, _, output):
-        module.largest = output.detach().amax(dim=(0, 1))
+        module.register_buffer("largest", output.detach().amax(dim=(0, 1)), persistent=is_persistent)
 
     model = make_model()
-    model.lm_head.register_buffer("largest", torch.empty(0), persistent=is_persistent)
+    if before == "empty":
+        model.lm_head.register_buffer("largest", torch.empty(0), persistent=is_persistent)
     model.lm_head.register_forward_hook(observe)
     return model
 
 
-def test_buffer_that_is_filled_by_the_first_step_is_refused(run):
+def test_buffer_that_is_filled_by_the_first_step_is_refused(run, before):
     run = run()
-    trainer = run.trainer(0, model=observed_model())
+    trainer = run.trainer(0, model=observed_model(before))
     run.thread.start()
-    with pytest.raises(UnsupportedError, match=r"'lm_head\.largest' was empty.*Call the model once before training"):
+    with pytest.raises(UnsupportedError, match=r"'lm_head\.largest' was missing or empty.*calling the model once"):
         trainer.train()
     adapter(trainer).close()
     run.end()
     assert run.num_merged_steps() == 0
 
 
-def test_buffer_that_is_filled_before_training_is_saved(run):
-    run, model = run(), observed_model()
+def test_buffer_that_is_filled_before_training_is_saved(run, before):
+    run, model = run(), observed_model(before)
     model(torch.ones(1, 2, dtype=torch.long))
     initial = model.lm_head.largest
     run.train(run.trainer(0, model=model))
@@ -84,7 +91,7 @@ def test_buffer_that_is_filled_before_training_is_saved(run):
     assert not torch.equal(saved, initial)
 
 
-def test_cache_that_is_not_persistent_may_be_filled_by_the_first_step(run):
+def test_cache_that_is_not_persistent_may_be_filled_by_the_first_step(run, before):
     run = run()
-    run.train(run.trainer(0, model=observed_model(is_persistent=False)))
+    run.train(run.trainer(0, model=observed_model(before, is_persistent=False)))
     assert run.lines("round")

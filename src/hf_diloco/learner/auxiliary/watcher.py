@@ -46,20 +46,21 @@ class AuxiliaryWatcher:
         if summary is not None:
             self._names.append(OPTIMIZER_SUMMARY)
         self._detector = ChangeDetector(tensors)
-        self._empty_names = sorted(name for name in parameters.buffer_names() if 0 in tensors[name].shape)
+        self._initial_names = self._filled_names()
         self._num_steps = 0
         self._vote: Callable[[], list[bool]] = list
 
     def step(self, sync_every: int) -> None:
         """Count an inner step, and start the work that is due."""
         self._num_steps += 1
-        if self._num_steps == 1 and self._empty_names:
-            self._check_empty_buffers()
+        is_due = is_check_due(self._num_steps, sync_every)
+        if is_due:
+            self._check_new_buffers()
         if chosen := self._finish_vote():
             read = self._start_reading(chosen)
             if self._sender is not None:
                 self._sender.hold(read)
-        if self._names and is_check_due(self._num_steps, sync_every):
+        if self._names and is_due:
             tensors = self._parameters.auxiliary_tensors()
             self._detector.check(tensors)
             wanted = self._sender.choose(tensors, self._detector.changed, self._summary_bytes) if self._sender else ()
@@ -78,14 +79,16 @@ class AuxiliaryWatcher:
         if self._sender is not None:
             self._sender.hold_last(tensors, self._detector.changed, values)
 
-    def _check_empty_buffers(self) -> None:
-        """Refuse buffers that get their size from the first batch, as in the observers of quantized training."""
-        tensors = self._parameters.auxiliary_tensors()
-        if filled := [name for name in self._empty_names if name in tensors and 0 not in tensors[name].shape]:
+    def _filled_names(self) -> set[str]:
+        return {name for name, stored in self._parameters.run_tensors().items() if 0 not in stored.shape}
+
+    def _check_new_buffers(self) -> None:
+        """Refuse buffers that training creates or fills, as it does the observers of quantized training."""
+        if new := self._filled_names() - self._initial_names:
             raise UnsupportedError(
-                f"The buffer {filled[0]!r} was empty until the first step, so the run's model has no room for its "
-                "values. Call the model once before training, or register a cache with persistent=False. Then start "
-                "a new run."
+                f"The buffer {min(new)!r} was missing or empty when training started, so the run's model has no room "
+                "for its values. Create it before training, for example by calling the model once, and start a new "
+                "run. If it is a cache, register it with persistent=False."
             )
 
     @property
