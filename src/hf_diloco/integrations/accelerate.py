@@ -20,12 +20,15 @@ from hf_diloco.integrations.loop.data import LoopData
 from hf_diloco.integrations.loop.length import given_length
 from hf_diloco.integrations.loop.loaders import Batches, OwnBatches, find_original, intercept, set_pass_length
 from hf_diloco.integrations.loop.models import is_in_training_mode
+from hf_diloco.integrations.loop.outputs import LoopOutputs
 from hf_diloco.integrations.loop.schedule import fixed_phases
 from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
 from hf_diloco.integrations.shared.distribution import wants_distribution
 from hf_diloco.integrations.shared.membership import check_token
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.saving.missed_training import MissedTraining
+from hf_diloco.integrations.shared.saving.results import Result
+from hf_diloco.integrations.shared.saving.saves import unguarded
 from hf_diloco.integrations.shared.schedules import num_steps
 from hf_diloco.integrations.shared.setup.arguments import check_loop, epochs_of, plugin_of, updates_of
 from hf_diloco.integrations.shared.setup.learner_id import become_learner
@@ -139,6 +142,9 @@ class DiLoCo:
         self._session: LoopSession | None = None  # the current or most recent `with` block's session
         self._loaded: dict[str, int] = {}  # checkpoint state for the next `with` block
         self._cleanup = Hooks()
+        self._outputs: LoopOutputs | None = None  # from the first block on, because scripts save after it
+        self._output_hooks = Hooks()
+        self._num_trained = 0  # steps of all blocks
         self._missed_training: MissedTraining | None = None  # until the first block has ended its training
         self._was_in_training_mode = False
         self._trusts_mode = True  # until the script trains in a pass that began in evaluation mode
@@ -178,6 +184,8 @@ class DiLoCo:
             cleanup.override(setup.accelerator, "backward", self._backward)
             self._cleanup = cleanup.pop_all()
         self._session = session
+        if missed is not None:
+            self._guard_saves(missed)
         self._loaded = {}
         self._is_evaluating = False
         self._in_training_mode()
@@ -214,6 +222,7 @@ class DiLoCo:
         is_update = session.num_pending > 0 and not session.member.has_ended
         if is_update:
             self._check_scheduler()
+            self._num_trained += session.num_pending
         if self._is_evaluating:
             self._trusts_mode = False
         elif session.data is not None and not session.member.has_ended:
@@ -338,6 +347,17 @@ class DiLoCo:
             self._session.data.mark_trained()
         return backward(self._session.scaled(loss) if self._session else loss, **kwargs)
 
+    def _guard_saves(self, missed: MissedTraining) -> None:
+        """Keep this learner's saves from replacing a better model that another learner has saved to the same path."""
+        accelerator, hooks = self._setup.accelerator, self._output_hooks
+        with private_names():
+            self._outputs = LoopOutputs(accelerator, self.learner_id, self._result, missed, hooks)
+        hooks.override(accelerator, "save_state", _save_state)
+
+    def _result(self) -> Result:
+        assert self._session is not None
+        return self._session.member.result()._replace(num_steps=self._num_trained)
+
     def _check_later_saves(self, session: LoopSession) -> None:
         """Make the model refuse its state dict while it holds an average that lacks the steps before a restart."""
         missed, self._missed_training = self._missed_training, None
@@ -355,3 +375,9 @@ class DiLoCo:
                 "after every update. Call scheduler.step() once per optimizer step, before diloco.step(). If it steps "
                 "once per epoch, do not pass it to DiLoCo(...)."
             )
+
+
+def _save_state(save_state: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Write a checkpoint directly, because the guard could put its weights in another place than its optimizer."""
+    with unguarded():
+        return save_state(*args, **kwargs)

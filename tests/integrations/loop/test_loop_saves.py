@@ -240,6 +240,53 @@ def test_local_model_does_not_overwrite_global_model(run, start, tmp_path, metho
     torch.testing.assert_close(torch.load(tmp_path / "learner-1/pytorch_model.bin"), early.model.state_dict())
 
 
+def explicit_block(run, script, learner_id):
+    objects = script.accelerator, script.model, script.optimizer, script.scheduler
+    plugin = DiLoCoPlugin(syncer="explicit:1", learner_id=learner_id)
+    return DiLoCo(
+        *objects, dataloader=script.loader, num_epochs=3, plugin=plugin, link=lambda: run.hub.connect(learner_id)
+    )
+
+
+@pytest.mark.parametrize("method", ["torch.save", "accelerator.save", "accelerator.save_model"])
+def test_local_model_of_a_block_does_not_overwrite_global_model(run, accelerator, scripted, tmp_path, method):  # noqa: F811
+    def save(script):
+        if method == "accelerator.save_model":
+            return script.accelerator.save_model(script.model, tmp_path, safe_serialization=False)
+        saver = torch if method == "torch.save" else script.accelerator
+        return saver.save(script.model.state_dict(), tmp_path / "pytorch_model.bin")
+
+    run = run()
+    with explicit_block(run, early := Script(accelerator()), 1) as first:
+        train(early, 1)
+        first.step()
+        first.leave()
+    with explicit_block(run, script := Script(accelerator()), 0) as second:
+        for batch in (batch for _ in range(3) for batch in script.loader):
+            script.train_on(batch)
+            second.step()
+    save(script)
+    second._output_hooks.close()  # Each learner would have its own process.
+    save(early)
+    torch.testing.assert_close(torch.load(tmp_path / "pytorch_model.bin"), script.model.state_dict())
+    torch.testing.assert_close(torch.load(tmp_path / "learner-1/pytorch_model.bin"), early.model.state_dict())
+
+
+def test_explicit_block_replaces_its_own_saves_and_writes_plain_checkpoints(run, accelerator, tmp_path):  # noqa: F811
+    run, script, out = run(), Script(accelerator()), tmp_path / "out"
+    run.thread.start()
+    with explicit_block(run, script, 0) as diloco:
+        for batch in (batch for _ in range(3) for batch in script.loader):
+            script.train_on(batch)
+            diloco.step()
+            script.accelerator.save_model(script.model, out, safe_serialization=False)
+    script.accelerator.save_model(script.model, out, safe_serialization=False)
+    torch.testing.assert_close(torch.load(out / "pytorch_model.bin"), script.model.state_dict(), rtol=0, atol=0)
+    assert not (out / "learner-0").exists()
+    script.accelerator.save_state(tmp_path / "state", safe_serialization=False)
+    assert not list((tmp_path / "state").glob(".*"))
+
+
 def test_launcher_learns_of_a_local_checkpoint_that_is_saved_as_the_result(run, start, tmp_path, monkeypatch):
     reports = []
     monkeypatch.setattr(lifecycle, "report", lambda *event: reports.append(event))
