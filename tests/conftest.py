@@ -4,6 +4,7 @@ import atexit
 import contextlib
 import gc
 import logging
+import multiprocessing
 import os
 import signal
 import sys
@@ -50,6 +51,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             wrong.append(f"{item.nodeid}: {', '.join(sorted(kinds)) or 'none'}")
     if wrong:
         raise pytest.UsageError(f"every test must carry exactly one of {sorted(KINDS)}:\n  " + "\n  ".join(wrong))
+
+
+def pytest_configure() -> None:
+    """Spare each DataLoader worker that comes from the fork server the import of the libraries."""
+    multiprocessing.set_forkserver_preload(["torch", "datasets", "pytest"])
 
 
 def pytest_collection_finish() -> None:
@@ -139,3 +145,17 @@ def no_spare_data(monkeypatch):
     """Make learners in this process wait for a late lease, instead of reading spare examples that may be repeated."""
     monkeypatch.setattr("hf_diloco.data.leases.stock._own_share", lambda *_: iter(()))
     monkeypatch.setattr("hf_diloco.data.leases.file_stock.FileStock._use_spare", lambda *_, **__: None)
+
+
+@pytest.fixture(autouse=True)
+def end_save_guards(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An explicit block guards the saves of its process until it is collected, which may be in a later test."""
+    if not (module := sys.modules.get("hf_diloco.integrations.accelerate")):
+        return
+    guard_saves = module.DiLoCo._guard_saves
+
+    def guard_until_teardown(diloco, missed):
+        request.addfinalizer(diloco._output_hooks.close)
+        guard_saves(diloco, missed)
+
+    monkeypatch.setattr(module.DiLoCo, "_guard_saves", guard_until_teardown)

@@ -6,7 +6,6 @@ import pytest
 from scripted import ScriptedLearner
 from trainers import Run
 
-from hf_diloco import DiLoCo
 from hf_diloco.integrations.shared import membership
 from hf_diloco.processes import lifecycle
 
@@ -21,18 +20,6 @@ def _no_environment(monkeypatch):
 def _no_earlier_memberships(monkeypatch):
     """A loop that another test has abandoned stays in its run until it is collected."""
     monkeypatch.setattr(membership, "_memberships", weakref.WeakValueDictionary())
-
-
-@pytest.fixture(autouse=True)
-def _no_lasting_save_guards(request, monkeypatch):
-    """An explicit block guards the saves of its process until it is collected, which may be in a later test."""
-    guard_saves = DiLoCo._guard_saves
-
-    def guard_until_teardown(diloco, missed):
-        request.addfinalizer(diloco._output_hooks.close)
-        guard_saves(diloco, missed)
-
-    monkeypatch.setattr(DiLoCo, "_guard_saves", guard_until_teardown)
 
 
 @pytest.fixture

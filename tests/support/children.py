@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from multiprocessing import resource_tracker
+from multiprocessing import forkserver, resource_tracker
 from pathlib import Path
 from typing import Any
 
@@ -126,13 +126,14 @@ class Process:
 
 
 def running_children() -> dict[psutil.Process, str]:
-    """Return all running descendants of this process, including orphans, but not its resource tracker."""
+    """Return all running descendants of this process, including orphans, but not the servers of multiprocessing."""
     found = {}
     # do not start the server only to exclude it
     forks_others = server().process.pid if server.cache_info().currsize else None
-    tracker = resource_tracker._resource_tracker._pid  # starts with the first lock of multiprocessing, such as tqdm's
+    # These start with the first lock, such as tqdm's, and the first worker. They last as long as this process.
+    lasting = resource_tracker._resource_tracker._pid, forkserver._forkserver._forkserver_pid
     for process in psutil.Process().children(recursive=True):
         with contextlib.suppress(psutil.NoSuchProcess):
-            if process.status() != psutil.STATUS_ZOMBIE and process.pid not in (forks_others, tracker):
+            if process.status() != psutil.STATUS_ZOMBIE and process.pid not in (forks_others, *lasting):
                 found[process] = f"pid {process.pid}: {' '.join(process.cmdline())[:200]}"
     return found
