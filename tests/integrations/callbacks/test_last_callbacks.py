@@ -236,6 +236,7 @@ def test_learner_with_rejected_updates_cannot_replace_trained_weights(run, caplo
     run.train(trainer)
     assert exported(run)["layers.0.weight"][0].all()
     assert WARNING in caplog.text
+    assert "its last callbacks changed 'layers.0.weight', but the syncer has rejected" in caplog.text
 
 
 def test_learner_warns_if_the_syncer_fails_between_the_upload_and_the_second_save(run, monkeypatch, caplog):

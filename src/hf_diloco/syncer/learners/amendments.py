@@ -57,9 +57,16 @@ class Amendments:
             if self._is_closed:
                 raise MessageError("its last edits came too late for the saved model")
             tokens = {who: account.tokens_trained for who, account in self._ledger.accounts.items()}
+            values = self._saved.unpack(payload, layout.shapes)
+            trained = values.keys() & layout.shapes.keys()
             # An amendment bypasses the detection of faults, so a suspect learner must not replace trained weights.
-            trained = None if self._ledger.account(learner_id).num_refused else layout.shapes
-            upload = Upload(learner_id, message, self._saved.unpack(payload, trained), tokens[learner_id])
+            if trained and self._ledger.account(learner_id).num_refused:
+                raise MessageError(
+                    f"its last callbacks changed {min(trained)!r}, but the syncer has rejected an earlier update of "
+                    "this learner as faulty, so RUN_DIR/model does not get its change. A large edit during training, "
+                    "such as pruning, also looks like a fault. Use the model that the script saves"
+                )
+            upload = Upload(learner_id, message, values, tokens[learner_id])
             self._received.add(upload, tokens, step=0, sync_every=0)  # All amendments are equally recent.
             self._ledger.bytes_received += 0 if payload is None else payload.numel()
             self._senders.add(learner_id)
