@@ -12,6 +12,8 @@ import msgspec
 from hf_diloco.errors import MessageError
 
 NOTES_FILE = "hf-diloco.json"
+TORCH_SAVE_ENDINGS = (".bin", ".pt", ".pth")
+WEIGHT_ENDINGS = (".safetensors", ".safetensors.index.json", ".bin.index.json", ".pkl", *TORCH_SAVE_ENDINGS)
 _RELATIVE_PATH = re.compile(r"\w[^/\\\0]*(/\w[^/\\\0]*)*")
 
 

@@ -1,6 +1,7 @@
 """Tests that the exported model, loaded with the usual loader, behaves like the output of save_model()."""
 
 import tempfile
+from pathlib import Path
 from types import SimpleNamespace
 
 import peft
@@ -8,11 +9,13 @@ import pytest
 import torch
 import transformers
 from huggingface_hub import ModelCard, PyTorchModelHubMixin
+from safetensors.torch import load_file, save_file
 from torch.utils.data import DataLoader
 from trainers import make_model
 from transformers import AutoTokenizer, BertConfig, BertTokenizer, DataCollatorWithPadding, TrainerCallback
 
 from hf_diloco.data.tokens import TokenCounter
+from hf_diloco.errors import UnsupportedError
 from hf_diloco.integrations.shared.saving.model_files import model_files
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.syncer.export.model_directory import export_model
@@ -192,6 +195,45 @@ def test_sentence_transformer_token_count_and_export(tmp_path, kind):
     saved = SentenceTransformer(str(tmp_path / "saved"), device="cpu")
     torch.testing.assert_close(exported.encode_query("a b"), saved.encode_query("a b"))
     torch.testing.assert_close(exported.encode_document("a b"), saved.encode_document("a b"))
+
+
+def sentence_model_with_head(save):
+    """Return a Sentence Transformers model whose last module is saved by ``save(module, directory)``."""
+    from sentence_transformers import SentenceTransformer
+    from sentence_transformers.sentence_transformer import modules
+
+    class Head(modules.Dense):
+        def save(self, output_path, *args, **kwargs):
+            self.save_config(output_path)
+            save(self, Path(output_path))
+
+    embedding = modules.StaticEmbedding(make_tokenizer(), embedding_dim=4)
+    return SentenceTransformer(modules=[embedding, Head(4, 2)], device="cpu")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["pytorch_model.bin", "head.pt", "head.safetensors"])
+def test_sentence_module_gets_its_trained_weights_in_the_file_that_it_writes(tmp_path, name):
+    save, load = (save_file, load_file) if name.endswith(".safetensors") else (torch.save, torch.load)
+    model = sentence_model_with_head(lambda head, directory: save(head.state_dict(), directory / name))
+    parameters = ModelParameters(model)
+    files = model_files(parameters)
+    torch.nn.init.normal_(model[1].linear.weight)
+    export_model(parameters.trainable, dict(parameters.auxiliary_values()), files, tmp_path / "out")
+    torch.testing.assert_close(load(tmp_path / "out" / "1_Head" / name), model[1].state_dict())
+
+
+@pytest.mark.long
+def test_sentence_module_whose_file_is_no_state_dict_is_refused_until_it_saves_one(tmp_path):
+    model = sentence_model_with_head(lambda head, directory: torch.save(head.linear.weight, directory / "head.pt"))
+    with pytest.raises(UnsupportedError, match=r"Head.*head\.pt.*save_torch_weights"):
+        model_files(ModelParameters(model))
+    model[1].requires_grad_(False)
+    model_files(ModelParameters(model))
+
+    model = sentence_model_with_head(lambda head, directory: head.save_torch_weights(str(directory)))
+    out = export(model, tmp_path / "out")
+    torch.testing.assert_close(load_file(f"{out}/1_Head/model.safetensors"), model[1].state_dict())
 
 
 @pytest.mark.fast

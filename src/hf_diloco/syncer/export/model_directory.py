@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import logging
 import os
@@ -12,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes, ModelPart
+from hf_diloco.core.model_notes import NOTES_FILE, TORCH_SAVE_ENDINGS, WEIGHT_ENDINGS, ModelNotes, ModelPart
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.checkpoint import check_plain_name, replace_directory
 from hf_diloco.storage.files import NotWrittenError
@@ -25,8 +26,6 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 logger = logging.getLogger(__name__)
-
-_WEIGHT_ENDINGS = (".safetensors", ".safetensors.index.json", ".bin", ".bin.index.json", ".pt", ".pth", ".pkl")
 
 Shapes = Mapping[str, Sequence[int]]
 
@@ -134,7 +133,7 @@ def _shapes(tensors: Mapping[str, Tensor]) -> Shapes:
 def _write_files(files: Mapping[str, bytes], notes: ModelNotes, directory: Path) -> None:
     for name, content in files.items():
         path = directory / notes.paths.get(name, name)
-        if path.name.endswith(_WEIGHT_ENDINGS):
+        if path.name.endswith(WEIGHT_ENDINGS):
             logger.warning("Skipping the learner's weight file %s: only the global parameters are exported.", name)
         elif name != NOTES_FILE:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -179,8 +178,19 @@ def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tenso
     directory.mkdir(parents=True, exist_ok=True)
     default_name = "model.safetensors" if part.adapter_names is None else "adapter_model.safetensors"
     target = directory / (part.weights_name or default_name)
-    write_weights(shapes, save, target, may_shard=is_pretrained, metadata=part.metadata)
+    if target.name.endswith(TORCH_SAVE_ENDINGS):
+        _write_with_torch({name: read(source).clone() for name, source in sources.items()}, target)
+    else:
+        write_weights(shapes, save, target, may_shard=is_pretrained, metadata=part.metadata)
     return notice
+
+
+def _write_with_torch(state: dict[str, Tensor], target: Path) -> None:
+    import torch
+
+    content = io.BytesIO()  # For a full disk, `torch.save` would not raise an `OSError`.
+    torch.save(state, content)
+    target.write_bytes(content.getbuffer())
 
 
 @contextlib.contextmanager

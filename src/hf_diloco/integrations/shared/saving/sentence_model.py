@@ -7,9 +7,12 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import torch
+from safetensors import safe_open
 from torch import nn
 
-from hf_diloco.core.model_notes import ModelPart
+from hf_diloco.core.model_notes import TORCH_SAVE_ENDINGS, WEIGHT_ENDINGS, ModelPart
+from hf_diloco.errors import UnsupportedError
 from hf_diloco.learner.model.adapters import adapter_file_names
 
 
@@ -32,12 +35,17 @@ def save_without_weights(model: Any, root: Path, save_config: Callable[[Any, Pat
 
     Returns:
         A ``ModelPart`` for each submodule that has weights.
+
+    Raises:
+        UnsupportedError: A module saves trained weights in a form that the syncer cannot write.
     """
     parts: list[ModelPart] = []
+    exported: set[nn.Parameter] = set()
 
     def record(name: str, path: str, **fields: Any) -> None:
         directory = "/".join(Path(path).relative_to(root).parts)
         parts.append(ModelPart(directory=directory, prefix=f"{name}.".replace("_orig_mod.", ""), **fields))
+        exported.update(model.get_submodule(name).parameters())
 
     def save_pretrained(name: str, module: nn.Module, path: str, **_: Any) -> None:
         save_config(module, Path(path))
@@ -51,6 +59,18 @@ def save_without_weights(model: Any, root: Path, save_config: Callable[[Any, Pat
         if (weights := Path(path, "model.safetensors")).exists():  # some modules write their state dict directly
             weights.unlink()
             save_torch_weights(name, path)
+        module = model.get_submodule(name)
+        for file in _weight_files(Path(path)):
+            if _holds_state_dict(file, module):
+                file.unlink()
+                record(name, str(file.parent), is_pretrained=False, weights_name=file.name)
+        lacks_weights = any(one.requires_grad and one not in exported for one in module.parameters())
+        if lacks_weights and (others := _weight_files(Path(path))):
+            raise UnsupportedError(
+                f"The module {type(module).__name__} saves {others[0].name}, which is not its state dict, so "
+                "RUN_DIR/model would lack its trained weights. In its `save` method, call "
+                "self.save_torch_weights(output_path), and in `load`, call load_torch_weights."
+            )
 
     with ExitStack() as stack:
         for name, module in list(model.named_modules())[1:]:
@@ -64,3 +84,24 @@ def save_without_weights(model: Any, root: Path, save_config: Callable[[Any, Pat
                 stack.enter_context(patch.multiple(module, create=True, **methods))
         model.save_pretrained(str(root), create_model_card=False)
     return tuple(parts)
+
+
+def _weight_files(directory: Path) -> list[Path]:
+    return sorted(path for path in directory.rglob("*") if path.name.endswith(WEIGHT_ENDINGS))
+
+
+def _holds_state_dict(file: Path, module: nn.Module) -> bool:
+    """Return whether a file has all parameters of a module under their own names, and besides them only its buffers."""
+    if file.suffix == ".safetensors":
+        with safe_open(file, "pt") as opened:
+            names = set(opened.keys())
+    elif file.suffix in TORCH_SAVE_ENDINGS:
+        try:
+            content = torch.load(file, map_location="cpu", weights_only=True)
+        except Exception:  # A file of another format causes errors of many kinds.
+            return False
+        names = set(content) if isinstance(content, dict) else set()
+    else:
+        return False
+    parameters, buffers = dict(module.named_parameters()).keys(), dict(module.named_buffers()).keys()
+    return bool(names) and names - buffers == parameters
