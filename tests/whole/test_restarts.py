@@ -11,12 +11,14 @@ from in_process_world import RestartWorld, World, make_model, parameters, train,
 from support.children import DEADLINE_SECONDS, wait_until
 
 from hf_diloco import SyncerConfig
-from hf_diloco.errors import ConfigError, LearnerRefusedError
+from hf_diloco.errors import ConfigError, LearnerRefusedError, MessageError
 from hf_diloco.protocol.messages import Version
+from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import archive_newer_checkpoints, latest_run
 from hf_diloco.storage.tape import read_tape
 from hf_diloco.syncer.service import Syncer
+from hf_diloco.syncer.shards.owner import FragmentOwner
 from hf_diloco.tools.report.timeline import Timeline
 
 pytestmark = pytest.mark.fast
@@ -148,6 +150,47 @@ def test_unpublished_merge_survives_a_crash(tmp_path: Path) -> None:
     check_tape(world)
     row = world.accounts()[0]
     assert row["tokens_merged"] == row["tokens_trained"] > 0
+
+
+@pytest.mark.parametrize("kind", [RuntimeError, MessageError])
+def test_error_in_a_merge_ends_the_syncer_and_a_restart_resumes_the_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: type[Exception]
+) -> None:
+    world = RestartWorld(tmp_path, expected_learners=1, num_fragments=2, sync_every=4, checkpoint_every_seconds=1000.0)
+    merge, error = GlobalState.merge, kind("the merge has failed")
+
+    def fail_afterwards(*args: Any) -> None:
+        merge(*args)
+        monkeypatch.setattr(GlobalState, "merge", merge)
+        raise error
+
+    monkeypatch.setattr(GlobalState, "merge", fail_afterwards)
+    world.start(train, world, 0, steps=60)
+    world.syncer_thread.join(DEADLINE_SECONDS)
+    assert world.failures == [error]
+    assert not world.tape("round") + world.tape("refusal")
+    world.failures.clear()
+    world.kill_syncer()
+    world.restart_syncer()
+    world.join()
+    check_tape(world)
+    row = world.accounts()[0]
+    assert row["tokens_merged"] == row["tokens_trained"] > 0
+
+
+def test_error_in_a_message_only_disconnects_its_sender(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World(tmp_path, expected_learners=1, num_fragments=2, sync_every=4)
+    receive = FragmentOwner.receive
+
+    def fail_once(*_: Any) -> None:
+        monkeypatch.setattr(FragmentOwner, "receive", receive)
+        raise KeyError("an invalid field")
+
+    monkeypatch.setattr(FragmentOwner, "receive", fail_once)
+    world.start(train, world, 0, steps=60)
+    world.join()
+    assert "an invalid field" in world.tape("leave")[0]["reason"]
+    assert world.syncer.status()["state"] == "finished"
 
 
 def test_late_reconnect_after_syncer_restart_loses_no_steps(tmp_path: Path) -> None:

@@ -102,6 +102,7 @@ class RunCoordinator:
         self._supplier_id = run_spec.learner_id  # or a learner with the same weights and a faster link
         self._base_fetch: BaseFetch | None = None
         self.saved = False
+        self.has_failed = False  # An action has raised, so the protocol would wait for its result forever.
         self.num_restarts = resumption.num_restarts  # of the syncer, after it died
         self.ancestry = resumption.history.ancestry
         self.ledger = Ledger(run_spec.layout.num_fragments)
@@ -554,6 +555,8 @@ class RunCoordinator:
             try:
                 self._on_update(arrived)
             except MessageError as error:
+                if self.has_failed:
+                    raise
                 self._links.drop(arrived.learner_id, str(error))
 
     def _take_reports(self) -> None:
@@ -591,6 +594,14 @@ class RunCoordinator:
 
     def _perform(self, actions: Iterable[Action]) -> None:
         self._actions.extend(actions)
+        try:
+            self._perform_queued()
+        except Exception:
+            self.has_failed = True
+            raise
+        self.wait_report.update(time.monotonic())
+
+    def _perform_queued(self) -> None:
         while self._actions:
             match action := self._actions.popleft():
                 case ms.Send():
@@ -622,7 +633,6 @@ class RunCoordinator:
                     self.save()
                     if self.saved:  # else the syncer was stopped while a shard was missing
                         self._actions.extend(self.rounds.saved(time.monotonic(), self.score_reports.best_holder()))
-        self.wait_report.update(time.monotonic())
 
     def _send(self, action: ms.Send) -> None:
         message = action.message

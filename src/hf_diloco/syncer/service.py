@@ -433,18 +433,29 @@ class Syncer:
                     self._on_hello(event.learner_id, event.message)
                 elif self.phase is Phase.RUNNING:
                     self._run.take(event.learner_id, event.message, event.payload)
-            except MessageError as error:
-                self._reject(event.learner_id, str(error))
-                self._links.drop(event.learner_id, str(error))
-            except DiLoCoError:
-                raise
-            except Exception as error:  # one learner's message must not end the run
-                logger.exception("[syncer] Failed to handle a message from learner %d.", event.learner_id)
-                self._links.drop(event.learner_id, f"the syncer could not handle a message: {error!r}")
+            except Exception as error:
+                if self._is_own_failure(error):
+                    raise
+                self._drop_sender(event.learner_id, error)
             finally:
                 event.release()
         elif isinstance(event, LinkDown) and self.phase is Phase.RUNNING:
             self._run.disconnect(event.learner_id, event.reason)
+
+    def _is_own_failure(self, error: Exception) -> bool:
+        """Return whether an error must end the syncer, as that of a merge does, whichever message has set it off."""
+        if self.phase is Phase.RUNNING and self._run.has_failed:
+            return True
+        return isinstance(error, DiLoCoError) and not isinstance(error, MessageError)
+
+    def _drop_sender(self, learner_id: int, error: Exception) -> None:
+        """Disconnect a learner whose message has raised an error. One learner's message must not end the run."""
+        if isinstance(error, MessageError):
+            self._reject(learner_id, str(error))
+            self._links.drop(learner_id, str(error))
+        else:
+            logger.error("[syncer] Failed to handle a message from learner %d.", learner_id, exc_info=error)
+            self._links.drop(learner_id, f"the syncer could not handle a message: {error!r}")
 
     def _on_hello(self, learner_id: int, hello: ms.Hello) -> None:
         if self.phase is Phase.AWAITING_EXTENSION:
