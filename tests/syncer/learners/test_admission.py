@@ -1,5 +1,7 @@
 """Tests for comparing a learner's length and optimizer with those of the run."""
 
+import itertools
+import math
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -123,8 +125,34 @@ def test_run_that_has_not_stored_the_rate_of_its_script_keeps_a_learner_that_res
     assert check(first, restored(hello(lr=1e-3), 1e-3)).adaptation.rate_factor == pytest.approx(3)
 
 
-def test_warm_up_that_may_follow_from_another_batch_size_is_only_reported():
-    admission = check(hello(1000, 2), hello(30, 2, warmup=0))
+@pytest.mark.parametrize("warmup", [0, 20, 110, 300])
+def test_warm_up_that_another_batch_size_does_not_explain_is_refused(warmup):
+    first, second = hello(1000, 2), hello(500, 2, warmup=warmup)
+    assert "but the run's is 100 steps" in check(first, second).rejection_reason
+    assert "warm-up is 100 steps" in check(second, first).rejection_reason
+    assert check(first, second, awaits_stage=True).rejection_reason is None
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        lambda steps: int(0.03 * steps),
+        lambda steps: math.ceil(0.001 * steps),
+        lambda steps: max(20, steps // 10),
+        lambda steps: min(20, steps // 10),
+    ],
+    ids=["rounded down", "rounded up", "at least", "at most"],
+)
+def test_warm_up_that_follows_from_the_number_of_steps_is_accepted(rule):
+    for lengths in itertools.permutations([30, 67, 334, 1000, 25_001], 2):
+        admission = check(*(hello(steps, 2, warmup=rule(steps)) for steps in lengths))
+        assert (admission.rejection_reason, admission.warnings) == (None, ())
+
+
+def test_warm_up_is_only_reported_if_the_run_has_not_stored_the_steps_of_its_script():
+    first = hello(1000, 2)
+    first = replace(first, training=first.training._replace(num_steps=0))
+    admission = check(first, hello(30, 2, warmup=0))
     assert admission.rejection_reason is None
     assert "warm-up is 0 steps, but the run's is 100 steps" in admission.warnings[0]
 
@@ -147,6 +175,10 @@ def test_schedules_are_compared_by_their_values(kind, first, second, says):
     admission = check(learner(1000, first), learner(334, first))
     assert (admission.rejection_reason, admission.warnings) == (None, ())
     assert says in check(learner(1000, first), learner(1000, second)).rejection_reason
+    if "num_decay_steps" in first:
+        assert says in check(learner(1000, first), learner(334, second)).rejection_reason
+        same_share = check(learner(1000, first), learner(334, {"num_decay_steps": 30}))
+        assert (same_share.rejection_reason, same_share.warnings) == (None, ())
 
 
 def test_length_keeps_its_unit():

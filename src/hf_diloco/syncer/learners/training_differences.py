@@ -29,14 +29,7 @@ def training_differences(run_spec: RunSpec, hello: Hello) -> Iterator[Difference
         clause = _clause("learning rate schedule", own.scheduler or "none", shared.scheduler or "none")
         yield Difference("schedule", f"{clause} Use the run's.")
         return
-    # A script may derive these from its number of steps, which in turn may follow from its batch size.
-    has_same_length = own.num_steps == shared.num_steps
-    for clause in _shape_differences(own, shared):
-        if has_same_length:
-            yield Difference("schedule", f"{clause} Use the run's.")
-        else:
-            remedy = "It keeps its own. Unless its number of steps explains that, restart it with the run's."
-            yield Difference("schedule of another length", f"{clause} {remedy}")
+    yield from _shape_differences(own, shared)
 
 
 def adaptation_of(run_spec: RunSpec, hello: Hello) -> Schedule:
@@ -92,17 +85,41 @@ def _restored(name: str, own: tuple[float, ...], shared: tuple[float, ...], fact
     return Difference("restored rate", f"{clause} One of them comes from a checkpoint, and the learner uses the run's.")
 
 
-def _shape_differences(own: TrainingSpec, shared: TrainingSpec) -> Iterator[str]:
+def _shape_differences(own: TrainingSpec, shared: TrainingSpec) -> Iterator[Difference]:
     """Compare two schedules of the same kind by their values, which their options change."""
+    has_same_length = own.num_steps == shared.num_steps
+    # Without a curve, the number of steps may count batches.
+    are_lengths_known = bool(own.num_steps and shared.num_steps and own.curve and shared.curve)
+    phases = {}
     if not _has_same_warmup(own, shared):
-        yield _clause("warm-up", f"{own.warmup_steps} steps", f"{shared.warmup_steps} steps")
-    if not (own.curve and shared.curve):
-        return
-    if own.decay_steps != shared.decay_steps:
-        yield _clause("final decay", f"{own.decay_steps} steps", f"{shared.decay_steps} steps")
-    elif any(abs(one - other) > _CURVE_TOLERANCE for one, other in zip(own.curve, shared.curve, strict=False)):
+        phases["warm-up"] = own.warmup_steps, shared.warmup_steps
+    if own.curve and shared.curve and own.decay_steps != shared.decay_steps:
+        phases["final decay"] = own.decay_steps, shared.decay_steps
+    for name, (own_steps, shared_steps) in phases.items():
+        clause = _clause(name, f"{own_steps} steps", f"{shared_steps} steps")
+        if has_same_length or not are_lengths_known:
+            yield _other_shape(clause, is_certain=has_same_length)
+        elif not _follows_length(own_steps, shared_steps, own.num_steps / shared.num_steps):
+            yield _other_shape(clause, is_certain=True)
+    if any(abs(one - other) > _CURVE_TOLERANCE for one, other in zip(own.curve, shared.curve, strict=False)):
         own_values, shared_values = (", ".join(f"{value:.0%}" for value in spec.curve) for spec in (own, shared))
-        yield _clause("learning rate schedule", f"{own_values} of the peak", shared_values)
+        # A schedule such as inverse_sqrt falls further in more steps.
+        clause = _clause("learning rate schedule", f"{own_values} of the peak", shared_values)
+        yield _other_shape(clause, is_certain=has_same_length)
+
+
+def _other_shape(clause: str, *, is_certain: bool) -> Difference:
+    if is_certain:
+        return Difference("schedule", f"{clause} Use the run's.")
+    remedy = "It keeps its own. Unless its number of steps explains that, restart it with the run's."
+    return Difference("schedule of another length", f"{clause} {remedy}")
+
+
+def _follows_length(own_steps: int, shared_steps: int, length_ratio: float) -> bool:
+    """Return whether a phase lies between the same steps and the same share of the length, each rounded to a step."""
+    fewest = min(shared_steps, (shared_steps - 1) * length_ratio) - 1
+    most = max(shared_steps, (shared_steps + 1) * length_ratio) + 1
+    return fewest < own_steps < most
 
 
 def _has_same_warmup(own: TrainingSpec, shared: TrainingSpec) -> bool:
