@@ -236,12 +236,10 @@ def test_new_runs_continue_from_the_bookmark_of_a_checkpoint(seeds):
     assert (coverage.num_examples, coverage.num_repeated, world.warnings) == (SIZE, 0, [])
 
 
-@pytest.mark.parametrize("change", ["files", "text"])
-def test_new_run_starts_over_if_the_bookmark_does_not_fit(change):
+def test_new_run_starts_over_if_the_bookmark_is_of_other_files():
     (world := make_world()).run(until=5)
     bookmark = world.learners[0].cursor.bookmark
-    bookmark = bookmark.replace("[[", "[[-1") if change == "text" else bookmark
-    files = {f"other-{file}": length for file, length in FILES.items()} if change == "files" else FILES
+    files = {f"other-{file}": length for file, length in FILES.items()}
     world = new_run(bookmark, files)
     assert finish(world)[1] == examples_of(files)
     assert ["read from its start" in text for text in world.warnings] == [True]

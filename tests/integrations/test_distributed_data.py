@@ -5,6 +5,7 @@ import random
 import threading
 from collections import Counter
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 
 import datasets
@@ -17,9 +18,9 @@ from torch.utils.data import DataLoader, IterableDataset
 from trainers import Recorder, make_model, make_trainer
 from transformers import PreTrainedTokenizerFast, TrainerCallback
 
-from hf_diloco import DiLoCo, DiLoCoCallback, DiLoCoPlugin
+from hf_diloco import DiLoCo, DiLoCoCallback, DiLoCoPlugin, shard_dataset
 from hf_diloco.data.sources.fingerprint import table_fingerprint
-from hf_diloco.errors import ConfigError, UnsupportedError
+from hf_diloco.errors import ConfigError, LearnerRefusedError, UnsupportedError
 from hf_diloco.storage.saved_run import latest_run
 
 pytestmark = pytest.mark.fast
@@ -206,6 +207,52 @@ def test_new_run_continues_a_stream_of_many_files_from_a_plain_checkpoint(run, i
     assert is_read_by_file == ignore_data_skip
     assert (batches(resumed) == batches(plain)[6:]) != ignore_data_skip
     assert len(batches(resumed)) == 4
+
+
+def refuse_then_start_over(run, script, checkpoint, reason):
+    """Check that a script which resumes is refused, and that it trains with ``ignore_data_skip``."""
+    run.thread.start()
+    with pytest.raises(LearnerRefusedError, match=f"{reason}.*ignore_data_skip=True"):
+        script().train(resume_from_checkpoint=checkpoint)
+    assert not run.lines("data_join")
+    trainer = script(ignore_data_skip=True)
+    trainer.train(resume_from_checkpoint=checkpoint)
+    run.thread.join(DEADLINE_SECONDS)
+    assert (run.syncer.status()["state"], len(batches(trainer))) == ("finished", 4)
+
+
+def test_plain_checkpoint_is_refused_for_a_partition_of_many_files(run):
+    run = run()
+    plain = learner(run, None, stream(96, 12), max_steps=10, save_strategy="steps", save_steps=6)
+    plain.train()
+
+    def script(**arguments):
+        files = table(96).to_iterable_dataset(12)
+        data = shard_dataset(files, num_shards=2, by_files=True, plugin=connection(run, 0)["plugin"])
+        return learner(run, 0, data, max_steps=10, **arguments)
+
+    refuse_then_start_over(run, script, f"{plain.args.output_dir}/checkpoint-6", "remove shard_dataset")
+
+
+def test_only_partition_continues_from_a_plain_checkpoint(run):
+    run = run()
+    files = table(96).to_iterable_dataset(12)
+    plain = learner(run, None, files, max_steps=10, save_strategy="steps", save_steps=6)
+    plain.train()
+    data = shard_dataset(files, num_shards=1, by_files=True, plugin=connection(run, 0)["plugin"])
+    resumed = learner(run, 0, data, max_steps=10)
+    run.train(resumed, resume_from_checkpoint=f"{plain.args.output_dir}/checkpoint-6")
+    assert batches(resumed) == batches(plain)[6:]
+
+
+def test_checkpoint_with_a_damaged_position_in_a_stream_is_refused(run):
+    first, second = run(), run("second")
+    earlier = learner(first, 0, stream(96, 6), max_steps=8, save_strategy="steps", save_steps=8)
+    first.train(earlier)
+    state = Path(earlier.args.output_dir, "checkpoint-8", "trainer_state.json")
+    state.write_text(state.read_text().replace('"bookmark": "[', '"bookmark": "[['))
+    script = partial(learner, second, 0, stream(96, 6), max_steps=12)
+    refuse_then_start_over(second, script, str(state.parent), "is damaged")
 
 
 def test_new_run_continues_a_stream_that_an_earlier_run_has_read_in_order(run):

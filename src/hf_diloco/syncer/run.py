@@ -258,6 +258,8 @@ class RunCoordinator:
             has_merged=self.ledger.num_merges > 0 and self.view.phase is RunPhase.TRAINING,
             exported=self._directory.model,
             is_pretrained=self.initial_model.complete and not self.view.is_from_scratch,
+            has_started=self.view.started,
+            ancestry=self.ancestry,
         )
 
     def join(self, learner_id: int, hello: ms.Hello, admission: Admission) -> None:

@@ -564,9 +564,14 @@ class Syncer:
         data = Distribution(run_spec, self._links, self._tape)
         data.restore(self._resumption.saved.facts.data, (), ())
         data.state.set_epochs(run_spec.num_epochs, has_new_data=has_new_data)
-        is_pretrained = not self._resumption.saved.facts.is_from_scratch
         extended = JoinedRun(
-            run_spec, data, awaits_stage=True, exported=self._directory.model, is_pretrained=is_pretrained
+            run_spec,
+            data,
+            awaits_stage=True,
+            exported=self._directory.model,
+            is_pretrained=not self._resumption.saved.facts.is_from_scratch,
+            has_started=True,
+            ancestry=self._resumption.history.ancestry,
         )
         return check_learner(extended, learner_id, hello).rejection_reason
 

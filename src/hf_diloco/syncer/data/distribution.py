@@ -26,6 +26,7 @@ from hf_diloco.protocol.length import DataRead
 from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.storage import events
+from hf_diloco.storage.migrations.streams import is_unconverted
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.bad_data import BadData
@@ -79,6 +80,38 @@ class Distribution:
         known = None if spec is None else self._ledger.state.datasets.get(self.as_stored(spec).dataset)
         return None if known is None or known.is_closed else known.spec.num_epochs
 
+    def why_unresumable(self, learner_id: int, hello: ms.Hello, *, has_started: bool, is_own: bool) -> str | None:
+        """Return why :meth:`join` would repeat the examples that a learner's checkpoint was trained on, if it would."""
+        if hello.data is None or not (
+            start := self._start_of(learner_id, hello, has_started=has_started, is_own=is_own)
+        ):
+            return None
+        spec = self.as_stored(hello.data)._replace(start=start)
+        if spec.shards is None or spec.dataset in self.state.datasets or self._continues_in_order(hello, spec):
+            return None
+        start_over = (
+            "To read the stream from its start, set ignore_data_skip=True in Trainer, or load only the checkpoint's "
+            "weights."
+        )
+        if not hello.bookmark:
+            return (
+                "Its checkpoint is from plain training, so it has no position in a partition of these files. To "
+                f"continue at the right example, remove shard_dataset: the syncer divides the stream. {start_over}"
+            )
+        if is_unconverted(hello.bookmark) or read_bookmark(hello.bookmark, _with_seed_of(hello.bookmark, spec)):
+            return None
+        return f"The position in the stream that its checkpoint holds is damaged. Resume from another. {start_over}"
+
+    def _start_of(self, learner_id: int, hello: ms.Hello, *, has_started: bool, is_own: bool) -> int:
+        """Return the position that the run takes from a learner's checkpoint, or 0."""
+        first = self._run_spec.hello.data
+        if hello.data is None or first is None or is_own:
+            return 0
+        # A run that starts from checkpoints learns the position in each partition from its first reader.
+        is_new = learner_id not in self._ledger.state.readers
+        keeps_start = not has_started or (is_new and hello.num_shards is not None and first.start)
+        return hello.data.start if keeps_start else 0
+
     def join(self, learner_id: int, hello: ms.Hello, *, has_started: bool, is_own: bool = False) -> DataPlan | None:
         """Register a learner and return its data plan, or ``None`` if it does not use data distribution.
 
@@ -87,12 +120,9 @@ class Distribution:
         """
         if hello.data is None or self._run_spec.hello.data is None:
             return None
-        # A run that starts from checkpoints learns the position in each partition from its first reader.
-        is_new = learner_id not in self._ledger.state.readers
-        keeps_start = not has_started or (is_new and hello.num_shards is not None and self._run_spec.hello.data.start)
         spec = self.as_stored(hello.data)._replace(
             num_epochs=self._run_spec.num_epochs and hello.data.num_epochs,
-            start=hello.data.start if keeps_start and not is_own else 0,
+            start=self._start_of(learner_id, hello, has_started=has_started, is_own=is_own),
             is_own=hello.has_own_data,
         )
         if not _is_valid(spec):
@@ -267,14 +297,14 @@ class Distribution:
             return False
         # A checkpoint without a bookmark was trained in that order, and reading by file would repeat its examples.
         # Only a checkpoint of plain training has no position in a partition.
-        if hello.run_key or hello.num_shards is None:
+        if hello.run_key or hello.num_shards in (None, 1):
             return True
         # If the readers would share the files, reading in order is no slower.
         num_readers = self._run_spec.config.expected_learners * spec.shards.num_readers
         return sum(map(len, spec.shards.keys)) // KEY_LENGTH < 2 * num_readers
 
     def _usable_bookmark(self, learner_id: int, bookmark: str, spec: DataSpec) -> str:
-        """Return the bookmark of a learner that resumes a stream of files, or warn that it does not fit."""
+        """Return the bookmark of a learner that resumes a stream of files, or warn that it has other files."""
         if spec.shards is None or not spec.start:
             return ""
         data = read_bookmark(bookmark, _with_seed_of(bookmark, spec))

@@ -20,6 +20,7 @@ from hf_diloco.core.fragments import most_fragments
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.declaration import resolve_declaration
 from hf_diloco.errors import ConfigError, Setting
+from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Hello
@@ -66,7 +67,7 @@ RESULTS: dict[Kind, Result] = {
     "pre-trained weights": Result.REFUSED,
     # The optimizer
     "restored rate": Result.REPORTED,  # A checkpoint has set the rate or the weight decay, and a factor corrects it.
-    "schedule of another length": Result.REPORTED,  # Its epochs take other steps, and its warm-up or curve differs.
+    "schedule of another length": Result.REPORTED,  # Its number of steps may explain why its curve differs.
     "schedule": Result.NEW_STAGE,
     "rate": Result.REFUSED,  # or the weight decay. Checkpoints restore both, so a stage cannot change them.
     "optimizer": Result.REFUSED,
@@ -92,6 +93,8 @@ class JoinedRun:
     has_merged: bool = False  # The run has merged steps, and has not finished.
     exported: Path | None = None  # The directory of its exported model
     is_pretrained: bool = False  # It has its first weights, and they were trained.
+    has_started: bool = False  # Its learners have been told to train.
+    ancestry: Ancestry | None = None
 
 
 class Admission(NamedTuple):
@@ -151,6 +154,9 @@ def _differences(run: JoinedRun, learner_id: int, hello: Hello, wrong_declaratio
         if reason := epochs_mismatch(run.data.num_epochs_of(hello.data) or own_epochs or run_spec.num_epochs, hello):
             yield Difference("length", reason)
     yield from dataset_differences(run_spec, run.data, learner_id, hello, run.members)
+    is_own = run.ancestry is not None and run.ancestry.knows(hello.run_key)
+    if reason := run.data.why_unresumable(learner_id, hello, has_started=run.has_started, is_own=is_own):
+        yield Difference("positions", reason)
     has_merged = run.has_merged and not run.awaits_stage
     yield from reader_differences(run_spec, learner_id, hello, run.members, has_merged=has_merged)
     yield from training_differences(run_spec, hello)
