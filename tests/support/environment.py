@@ -10,6 +10,8 @@ _PREFIXES = (
 )  # fmt: skip
 _NAMES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "FORCE_COLOR", "NO_COLOR", "PYTHONWARNINGS")
 _HUB_PREFIXES = ("HF_HUB_", "HF_ENDPOINT")
+_HUB_TIMEOUTS = {"HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"}
+_MAX_TIMEOUT_SECONDS = 24 * 24 * 3600  # With more, the Hub's HTTP client raises OverflowError in `poll`.
 _SAVED = "TESTS_HUB_ENVIRONMENT"  # pytest-xdist workers inherit the isolated environment, and find the caller's here
 
 
@@ -20,6 +22,8 @@ def for_hub():
 
 def _isolate():
     hub = {name: value for name, value in os.environ.items() if name.startswith(_HUB_PREFIXES)}
+    for name in hub.keys() & _HUB_TIMEOUTS:
+        hub[name] = str(min(int(hub[name]), _MAX_TIMEOUT_SECONDS))
     for name in list(os.environ):
         if name.startswith(_PREFIXES) or name in _NAMES:
             del os.environ[name]
