@@ -13,6 +13,7 @@ The default group of cells is "rule". runner/cells.py defines all groups, and RE
 """
 
 import argparse
+import atexit
 import gc
 import sys
 from collections.abc import Sequence
@@ -69,6 +70,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if not options.report:
         use_one_thread()
         gc.freeze()
+        atexit.register(gc.unfreeze)  # Triton reports objects that are not collected at the exit as leaks
         run_missing(cells, seeds, results, options.rule)
     records = list(results)
     table = report(records, cells, [options.rule, *options.compare], seeds)

@@ -18,6 +18,7 @@ Needs gcc and dict-gcide.
 """
 
 import argparse
+import atexit
 import gc
 import statistics
 import sys
@@ -195,6 +196,7 @@ def main() -> None:
             )
     use_one_thread()
     gc.freeze()
+    atexit.register(gc.unfreeze)  # Triton reports objects that are not collected at the exit as leaks
     runs = Runs(options.results)
     if options.search:
         search(runs)

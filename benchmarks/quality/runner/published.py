@@ -159,7 +159,6 @@ def _long_row(cell: str) -> dict[str, str]:
     fleet = record.measures
     return {
         "Run": LONG_FLEETS[cell],
-        "Release": record.rule.partition("/")[0],
         "Hours": f"{fleet.seconds / 3600:.1f}",
         "Loss": f"{fleet.loss:.3f}",
         "Control's loss": f"{record.baseline.loss:.3f}",

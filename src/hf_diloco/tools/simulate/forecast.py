@@ -34,7 +34,7 @@ class Efficiencies(NamedTuple):
 # A job belongs to the first row that admits it. The runs are those of speedup.py and of the grid's long cells in
 # benchmarks/quality, with which tests/benchmarking/test_speedup_benchmark.py compares this table.
 MEASURED_EFFICIENCIES = (
-    Efficiencies(max_learners=4, min_merges=45, lowest=0.62, highest=0.94),
+    Efficiencies(max_learners=4, min_merges=45, lowest=0.62, highest=0.98),
     Efficiencies(max_learners=4, min_merges=15, lowest=0.71, highest=0.84),
     Efficiencies(max_learners=16, min_merges=45, lowest=0.65, highest=0.79),
 )
