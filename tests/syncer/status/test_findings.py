@@ -58,6 +58,17 @@ def test_unread_examples_are_left_out_only_in_a_finished_run_by_epochs():
     assert not left_out_lines(status_of(coverage=two_datasets(1500)))
 
 
+@pytest.mark.parametrize("has_joined", [False, True])
+@pytest.mark.parametrize(
+    ("num_trained", "changes", "expected"), [(500, {}, False), (501, {}, True), (500, {"total_epochs": 1}, True)]
+)
+def test_unread_partition_is_judged_alike_whether_or_not_its_reader_joined(has_joined, num_trained, changes, expected):
+    read = Coverage(dataset="a", learner_ids=(0,), num_examples=500, num_trained=num_trained, num_unread=0)
+    unread = Coverage(dataset="b", learner_ids=(1,), num_examples=500, num_unread=500)
+    merged, coverage = ((1000, 0), (read, unread)) if has_joined else ((1000,), (read,))
+    assert is_incomplete(status_of(merged, num_partitions=2, coverage=coverage, **changes)) == expected
+
+
 @pytest.mark.parametrize(
     ("num_trained", "changes", "code"),
     [

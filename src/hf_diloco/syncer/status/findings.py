@@ -10,16 +10,24 @@ _MAX_LEARNERS = 8
 
 def unread_partitions(status: Status) -> list[int]:
     """Return the partitions that a run needed, but that had no reader or lost it. No coverage shows these."""
-    if not status.num_partitions or not status.merges or status.stopped_early:
+    if not status.num_partitions or not status.merges or status.stopped_early or _had_enough_partitions(status):
         return []
-    if status.coverage and not status.total_epochs and not any(map(_was_repeated, status.coverage)):
-        return []  # The steps did not need more examples, so one machine would have read only a part too.
     if not status.coverage and status.departed_tokens_merged:
         return []  # The ids of learners that left long ago are unknown.
     readers = {row.learner_id for row in status.learners if row.tokens_merged and not _was_lost(row, status)}
     readers.update(learner_id for dataset in status.coverage for learner_id in dataset.learner_ids)
     covered = {learner_id % status.num_partitions for learner_id in readers}
     return [partition for partition in range(status.num_partitions) if partition not in covered]
+
+
+def _had_enough_partitions(status: Status) -> bool:
+    """Return whether a run by steps has found a new example for each step in the partitions that it read.
+
+    Each partition is a representative sample of one dataset, of which one machine would have read only a part too.
+    """
+    if not status.num_partitions or status.total_epochs or not status.coverage:
+        return False
+    return not any(map(_was_repeated, status.coverage))
 
 
 def _was_lost(row: LearnerStatus, status: Status) -> bool:
@@ -48,7 +56,7 @@ def left_out_lines(status: Status) -> list[str]:
             f"The run left out {status.num_missing_sites:,} of its expected learners, which never joined. Each of the "
             "others has declared its data as its own."
         )
-    if len(status.coverage) < 2:
+    if len(status.coverage) < 2 or _had_enough_partitions(status):
         return lines
     for dataset in sorted(status.coverage, key=lambda one: one.learner_ids):
         readers = f"learner{'s' * (len(dataset.learner_ids) > 1)} {', '.join(map(str, dataset.learner_ids))}"
