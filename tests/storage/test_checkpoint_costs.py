@@ -9,6 +9,7 @@ from hf_diloco import SyncerConfig
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import config_from_dict, config_to_dict
 from hf_diloco.errors import ConfigError
+from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.storage import saver
 from hf_diloco.syncer.shards.capacity import check_capacity, checkpoint_bytes_per_parameter
 
@@ -40,9 +41,12 @@ def test_default_interval_grows_with_the_model_unless_the_journal_fails(
     run.state.num_owned_parameters = int(num_parameters)
     run.save()
     run.journal.lacks_buffers = True
-    assert (run.saver.is_due(59), run.saver.is_due(60)) == (False, True)
+    assert (run.saver.is_due(59, StepScale()), run.saver.is_due(60, StepScale())) == (False, True)
     run.save()
-    assert (run.saver.is_due(pause_seconds - 1), run.saver.is_due(pause_seconds)) == (False, True)
+    assert (run.saver.is_due(pause_seconds - 1, StepScale()), run.saver.is_due(pause_seconds, StepScale())) == (
+        False,
+        True,
+    )
 
 
 @pytest.mark.parametrize("settings", [{}, {"keep_checkpoints": 1, "rollback_window_seconds": 0}])

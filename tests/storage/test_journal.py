@@ -10,6 +10,7 @@ from made_up_run import FRAGMENT_PARAMETERS, NUM_FRAGMENTS, MadeUpRun
 from test_tape import FullDisk
 
 from hf_diloco.errors import DiLoCoWarning
+from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.storage.files import NotWrittenError, lacks_room
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import save_run
@@ -129,7 +130,7 @@ def test_small_journal_triggers_no_checkpoint(make_run: MakeRun) -> None:
     run = make_run(checkpoint_every_seconds=1000.0)
     run.save()
     run.merge(5 * NUM_FRAGMENTS)
-    assert not run.saver.is_due(0.0)
+    assert not run.saver.is_due(0.0, StepScale())
 
 
 @pytest.mark.parametrize(
@@ -143,12 +144,12 @@ def test_large_journal_triggers_a_checkpoint(make_run, monkeypatch, settings, fr
     run = make_run(**settings)
     run.save()
     run.merge(4 * NUM_FRAGMENTS)
-    assert not run.saver.is_due(0.0, shards_have_room=False)
+    assert not run.saver.is_due(0.0, StepScale(), shards_have_room=False)
     for _ in range((num_intervals - 4) * NUM_FRAGMENTS):
         run.merge(1)
-        assert run.saver.is_due(0.0, shards_have_room=False)
-    assert not run.saver.is_due(0.0)
+        assert run.saver.is_due(0.0, StepScale(), shards_have_room=False)
+    assert not run.saver.is_due(0.0, StepScale())
     run.merge(1)
-    assert run.saver.is_due(0.0)
+    assert run.saver.is_due(0.0, StepScale())
     run.save()
-    assert not run.saver.is_due(0.0)
+    assert not run.saver.is_due(0.0, StepScale())

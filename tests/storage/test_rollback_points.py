@@ -23,7 +23,7 @@ def test_save_every_checkpoints_are_kept_longer_than_regular_ones(tmp_path):
     run.save()
     for step in range(1, 12):
         run.merge(1)
-        assert run.saver.is_due(now=0.0) == (step % 3 == 0)
+        assert run.saver.is_due(0.0, StepScale()) == (step % 3 == 0)
         run.save()
     run.tape.close()
     assert list(checkpoints_by_step(run.directory.checkpoints)) == [10, 11]
@@ -32,6 +32,20 @@ def test_save_every_checkpoints_are_kept_longer_than_regular_ones(tmp_path):
     archive_newer_checkpoints(run.directory, 6)
     assert latest_run(run.directory).facts.outer_step == 6
     assert list(checkpoints_by_step(run.directory.joint)) == [6]
+
+
+@pytest.mark.parametrize(("slope", "expected"), [(2.0, [3, 6, 9]), (1 / 3, [17])])
+def test_save_every_counts_the_steps_of_the_recipe(tmp_path, slope, expected):
+    run, scale = MadeUpRun(tmp_path, save_every=6, keep_checkpoints=9), StepScale((Segment(0, 0.0, slope),))
+    due = []
+    for outer_step in range(1, expected[-1] + 2):
+        run.merge(1)
+        if run.saver.is_due(0.0, scale):
+            due.append(outer_step)
+        run.saver.begin(replace(run.facts(), scale=scale))
+        run.saver.result(wait=True)
+    run.tape.close()
+    assert due == list(checkpoints_by_step(run.directory.joint)) == expected
 
 
 @pytest.fixture

@@ -81,7 +81,7 @@ class Rank:
         self._fragments: Sequence[Fragment] = ()
         self._welcome: ms.Welcome | None = None
         self._auxiliary_watcher: AuxiliaryWatcher | None = None  # after joining
-        self._save_checked_at = 0  # global step
+        self._save_checked_at = 0  # a step of the recipe
         self._interrupted: Callable[[], bool] = never
         self._was_interrupted = False
         self._evaluates = False
@@ -284,11 +284,14 @@ class Rank:
         return Plan(steps=0 if self._ranks.rank else count.steps, tokens=count.tokens)
 
     def take_save_wanted(self) -> bool:
-        """Return whether the global step has reached a multiple of ``save_every`` since the last call."""
+        """Return whether the recipe's step has reached a multiple of ``save_every`` since the last call."""
         every = self._welcome.save_every if self._welcome else None
-        before = self._save_checked_at or max(self.global_step - 1, 0)
-        self._save_checked_at = self.global_step  # identical on all ranks, so they save at the same step
-        return every is not None and self.global_step // every > before // every
+        if every is None:
+            return False
+        step = self.position.run_step  # identical on all ranks, so they save at the same step
+        before = self._save_checked_at or max(step - 1, 0)
+        self._save_checked_at = step
+        return step // every > before // every
 
     def _execute(self, operation: Operation) -> Snapshot | None:
         """Execute an operation on the model. If it returns a snapshot, only rank 0 can read the snapshot."""

@@ -22,6 +22,7 @@ from hf_diloco.algorithm.damping import Damping
 from hf_diloco.errors import MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.messages import RoundId, Version
+from hf_diloco.protocol.step_scale import StepScale
 
 
 class FragmentInfo(Struct, frozen=True):
@@ -236,6 +237,7 @@ class Save(_Message, frozen=True):
     outer_step: int
     tape_bytes: int
     final: bool
+    scale: StepScale  # for `save_every`
     is_hourly: bool = False  # keep it for the rollback window
     # The checkpoints of these steps precede spikes of the loss, and must not be deleted.
     spike_steps: tuple[int, ...] = ()

@@ -381,11 +381,12 @@ class SavedRun:
         return merged, [line for line in history.merges if line.version > state.versions[line.fragment_index]]
 
 
-def keep_for_rollback(directory: RunDirectory, outer_step: int, config: SyncerConfig) -> None:
+def keep_for_rollback(directory: RunDirectory, outer_step: int, scale: StepScale, config: SyncerConfig) -> None:
     """Exempt the first checkpoint after each multiple of ``save_every`` from regular pruning."""
     every = config.save_every
     name = step_name(outer_step)
-    if every and outer_step // every > max(checkpoints_by_step(directory.joint), default=0) // every:
+    last_kept = max(checkpoints_by_step(directory.joint), default=0)
+    if every and scale.step(outer_step) // every > scale.step(last_kept) // every:
         link_tree(directory.checkpoints / name, directory.joint / name)
         prune_checkpoints(directory.joint, config.keep_checkpoints)
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.messages import WeightsId
+from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.storage.checkpoint import checkpoints_by_step, prune_checkpoints
 from hf_diloco.storage.checkpoint_schedule import (
     PAUSE_PER_WRITE,
@@ -61,7 +62,7 @@ class Saver:
         self._journal = journal
         self._earlier = earlier
         self._results: queue.SimpleQueue[Path | Exception] = queue.SimpleQueue()
-        self._last_step = 0  # of the last checkpoint that was started
+        self._last_step = 0  # the recipe's step of the last checkpoint that was started
         self._began_at = 0.0
         # The checkpoints of these steps precede spikes of the loss, and are not deleted.
         self.spike_steps: tuple[int, ...] = ()
@@ -83,7 +84,7 @@ class Saver:
         """Whether the next checkpoint should be kept for the rollback window."""
         return is_hourly_due(self.directory, self._run_spec.config.rollback_window_seconds)
 
-    def is_due(self, now: float, *, shards_have_room: bool = True) -> bool:
+    def is_due(self, now: float, scale: StepScale, *, shards_have_room: bool = True) -> bool:
         """Return whether a checkpoint is due, based on elapsed time, ``save_every`` or journal size.
 
         All shards begin their journals together, so the journal is short unless the other shards have room too.
@@ -93,7 +94,7 @@ class Saver:
         return (
             now >= self.due_at
             or (self._journal.lacks_buffers and now >= self._earliest_due_at)
-            or self._has_passed_save_every()
+            or self._has_passed_save_every(scale)
             or self._journal.size_bytes > max_bytes
         )
 
@@ -102,17 +103,17 @@ class Saver:
         has_room = free_bytes(self.directory.path) >= free_bytes_for_long_journal(num_parameters)
         return max_journal_bytes(num_parameters, is_long=has_room and allows_long_journal(self._run_spec.config))
 
-    def _has_passed_save_every(self) -> bool:
+    def _has_passed_save_every(self, scale: StepScale) -> bool:
         every = self._run_spec.config.save_every
         if every is None:
             return False
-        step = min(max(version.outer_step for version in self._state.versions), self._run_spec.last_step)
-        return step // every > self._last_step // every
+        outer_step = min(max(version.outer_step for version in self._state.versions), self._run_spec.last_step)
+        return scale.step(outer_step) // every > self._last_step // every
 
     def begin(self, facts: Facts, remote: Remote = dict, *, is_hourly: bool = False) -> None:
         """Start writing a checkpoint in the background. The previous one must have finished."""
         assert self._thread is None
-        self._last_step = facts.outer_step
+        self._last_step = facts.scale.step(facts.outer_step)
         self._began_at = time.monotonic()
         self.is_evaluated = bool(facts.written_for)
         self._journal.begin(facts.outer_step)
@@ -178,7 +179,7 @@ class Saver:
             keep_evaluated(self.directory, self.evaluated)
             # After a rollback, the new checkpoint was linked from the kept one, so that is only released now.
             keep_before_spikes(self.directory, self.spike_steps)
-            keep_for_rollback(self.directory, facts.outer_step, self._run_spec.config)
+            keep_for_rollback(self.directory, facts.outer_step, facts.scale, self._run_spec.config)
             if is_hourly:
                 keep_as_hourly(self.directory, path)
             release_fallback(self.directory, path)

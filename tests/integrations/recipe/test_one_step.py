@@ -44,6 +44,16 @@ def test_trainer_evaluates_and_saves_at_the_steps_of_the_recipe(run, batch_size,
     assert events.evaluated == events.saved == pytest.approx([24, 40], abs=1)
 
 
+@pytest.mark.filterwarnings("ignore:.*the recipe's batch is")
+@pytest.mark.parametrize("batch_size", [2, 8])
+def test_save_every_counts_the_steps_of_the_recipe(run, batch_size):
+    run = run(recipe_batch_size=batch_size, save_every=24)
+    trainer = learner(run, 0, table(200), max_steps=40)
+    trainer.add_callback(events := Events(trainer))
+    run.train(trainer)
+    assert events.saved == pytest.approx([24], abs=1)
+
+
 def test_status_and_commands_count_the_steps_of_the_recipe(run, tmp_path, capsys):
     first = run(recipe_learners=2, eval_every=12)
     first.train(trainer := first.trainer(0, max_steps=20))

@@ -4,6 +4,7 @@ import pytest
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.storage.checkpoint import checkpoints_by_step
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.run_directory import RunDirectory
@@ -20,6 +21,6 @@ def test_pruning_keeps_checkpoint_saved_after_rollback(tmp_path):
     directory.journal.mkdir()
     for step in (7, 6):
         (directory.journal / f"step-{step:08d}").touch()
-        storage.save(sm.Save(step, 0, False), state, config)
+        storage.save(sm.Save(step, 0, False, StepScale()), state, config)
     assert list(checkpoints_by_step(directory.checkpoints)) == [6]
     assert 6 in checkpoints_by_step(directory.journal)

@@ -106,7 +106,8 @@ class Checkpointer:
             return
         is_for_mirror = self._shards.all_serving and self._mirror.reserve(now)
         is_evaluated = self._is_wanted and now >= max(self._saver.next_evaluated_at, self._retry_at)
-        if is_for_mirror or is_evaluated or self._saver.is_due(now, shards_have_room=self._shards.all_have_room):
+        is_scheduled = self._saver.is_due(now, self._catalog.scale, shards_have_room=self._shards.all_have_room)
+        if is_for_mirror or is_evaluated or is_scheduled:
             self.begin(is_for_mirror=is_for_mirror)
 
     @property

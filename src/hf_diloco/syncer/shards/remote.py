@@ -400,7 +400,8 @@ class RemoteShards:
         }
         saving = _Saving(fragments, {index for index, phase in self.phases.items() if phase == "serving"}, collect)
         for index in saving.pending:
-            self._send(index, sm.Save(facts.outer_step, facts.tape_bytes, facts.final, is_hourly, spike_steps))
+            command = sm.Save(facts.outer_step, facts.tape_bytes, facts.final, facts.scale, is_hourly, spike_steps)
+            self._send(index, command)
         if saving.pending:
             self._saving = saving
         else:

@@ -101,7 +101,7 @@ class ShardStorage:
         # After a rollback, the shard may have loaded a later checkpoint in which its fragments had not changed yet.
         self.set_aside_after(command.outer_step)
         keep_before_spikes(self.directory, command.spike_steps)
-        keep_for_rollback(self.directory, command.outer_step, config)
+        keep_for_rollback(self.directory, command.outer_step, command.scale, config)
         if command.is_hourly:
             keep_as_hourly(self.directory, checkpoint.path)
         prune_checkpoints(self.directory.checkpoints, config.keep_checkpoints)
