@@ -17,6 +17,7 @@ from trl.trainer.utils import RepeatSampler, repeat_iterable_dataset
 from hf_diloco.data.leases.identity import first_difference, is_same_dataset, position_conflict
 from hf_diloco.data.sources import streams
 from hf_diloco.data.sources.fingerprint import probe_table
+from hf_diloco.data.sources.samplers import copy_for_epoch
 from hf_diloco.protocol.data_records import DataPlan, DataSpec
 from hf_diloco.storage.events import from_line
 from hf_diloco.storage.migrations.file_keys import with_key_version
@@ -78,6 +79,24 @@ def test_order_of_prompts_is_independent_of_the_epoch_that_the_script_has_reache
     fresh, advanced = like_grpo(2, 2), like_grpo(2, 2)
     advanced.sampler.set_epoch(2)
     assert describe(fresh).generations.prompts(3, 1) == describe(advanced).generations.prompts(3, 1)
+
+
+class SamplerWithOwnFormula(torch.utils.data.Sampler):
+    def __init__(self, seed):
+        self.seed, self.generator = seed, torch.Generator()
+
+    def set_epoch(self, epoch):
+        self.generator.manual_seed(self.seed + 1000 * epoch)
+
+    def __iter__(self):
+        return iter(torch.randperm(50, generator=self.generator).tolist())
+
+
+@pytest.mark.parametrize("epoch", [0, 2])
+def test_sampler_that_seeds_each_epoch_keeps_its_order(epoch):
+    plain = SamplerWithOwnFormula(seed=7)
+    plain.set_epoch(epoch)
+    assert list(copy_for_epoch(SamplerWithOwnFormula(seed=0), 7, epoch)) == list(plain)
 
 
 def test_streamed_prompts_need_equal_generations():

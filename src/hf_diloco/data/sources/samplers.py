@@ -41,8 +41,8 @@ def reseed(dataloader: Any, seed: int) -> None:
 def seed_of(sampler: Any) -> int:
     """Return the sampler's seed, or the seed of the global generator if it has none."""
     for one in _walk(sampler):
-        generators = (value for value in vars(one).values() if isinstance(value, torch.Generator))
-        for seed in (*_seeds(one, "initial_seed").values(), *(generator.initial_seed() for generator in generators)):
+        generator_seeds = (generator.initial_seed() for generator in _torch_generators(one))
+        for seed in (*_seeds(one, "initial_seed").values(), *generator_seeds):
             return seed % 2**48
     return torch.initial_seed() % 2**48
 
@@ -59,7 +59,10 @@ def copy_for_epoch(sampler: Any, seed: int, epoch: int) -> Any:
         _seed_generators(one, seed + epoch)
         if hasattr(one, "set_epoch"):
             one.set_epoch(epoch)
-            _seed_generators(one, seed + epoch)  # TRL's sampler moves its generator only if it has not seen the epoch
+            # TRL's sampler returns to the first seed and replays earlier epochs, but only if it has not seen this one.
+            # A sampler that derives a seed of its own for the epoch keeps it.
+            if any(generator.initial_seed() == seed for generator in _torch_generators(one)):
+                _seed_generators(one, seed + epoch)
         elif type(vars(one).get("epoch")) is int:
             one.epoch = epoch
     return sampler
@@ -124,6 +127,10 @@ def _as_list(value: Any) -> list[Any]:
 
 def _seeds(sampler: Any, *other_names: str) -> dict[str, int]:
     return {name: value for name in (*other_names, *_SEEDS) if type(value := vars(sampler).get(name)) is int}
+
+
+def _torch_generators(sampler: Any) -> list[torch.Generator]:
+    return [value for value in vars(sampler).values() if isinstance(value, torch.Generator)]
 
 
 def _seed_generators(sampler: Any, seed: int) -> None:
