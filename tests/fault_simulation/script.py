@@ -127,6 +127,7 @@ class Script:
     ends_loop: bool = False  # instead of leaving, it waits for the final model
     final_model: Marks | None = None
     marks: list[int] = field(default_factory=list)  # of its latest process, and of those that this one continues
+    ids_by_pid: dict[int, int] = field(default_factory=dict)  # the learner id of each of its processes
     resumed_marks: dict[int, set[int]] = field(default_factory=dict)  # by id, in the checkpoints that it resumed
     continued_pids: dict[int, int] = field(default_factory=dict)  # for a process that continues others, the first one
     held_marks: set[int] = field(default_factory=set)  # These were unmerged when a long evaluation began.
@@ -147,6 +148,7 @@ class Script:
         membership._memberships.clear()  # a real process would have these to itself
         joining._ended_at.clear()
         self.final_model = None
+        self.ids_by_pid[current_process().pid] = self.learner_id
         model, state = self._load()
         saved = saved_position(state)
         self._schedule_steps = num_steps = self._own_steps(saved)

@@ -1,5 +1,6 @@
 """Checks that neither the saved model nor a new process holds a buffer that a rejected or undone step has shaped."""
 
+from collections import ChainMap
 from collections.abc import Iterable
 
 from fault_simulation.checks.applicability import Check, applies
@@ -43,15 +44,15 @@ def _overwritten_marks(run: Run, tape: list[events.Event]) -> set[int]:
     """Return the faulty steps of processes that outlived a syncer with `--on-arrival overwrite`, if none was rejected.
 
     A restarted syncer overwrites all fragments at once, which can remove NaN before any update contains it. Such steps
-    stay in the buffer, like all overwritten ones.
+    stay in the buffer, like all overwritten ones, and reach the processes that start later.
     """
     if run.options["on_arrival"] != "overwrite":
         return set()
     rejected_ids = {event.learner_id for event in tape if isinstance(event, events.Refusal) and event.rejects_update}
-    finished = [script for service, script in run.learners.items() if service.is_done or service.is_running]
-    marks = [mark for script in finished if script.learner_id not in rejected_ids for mark in script.marks]
-    steps, welcomed_by = run.world.steps, run.world.welcomed_by
-    return {mark for mark in marks if steps[mark].is_faulty and len(welcomed_by[steps[mark].pid]) > 1}
+    ids_by_pid = ChainMap(*(script.ids_by_pid for script in run.learners.values()))
+    reconnected = {pid for pid, syncers in run.world.welcomed_by.items() if len(syncers) > 1}
+    pids = {pid for pid in reconnected & ids_by_pid.keys() if ids_by_pid[pid] not in rejected_ids}
+    return {mark for mark, step in enumerate(run.world.steps) if step.is_faulty and step.pid in pids}
 
 
 def _undone_marks(world: World, tape: list[events.Event]) -> dict[int, set[int]]:
