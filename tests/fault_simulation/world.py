@@ -64,10 +64,12 @@ class World:
     def _observe(self, learner: Process, message: ms.Message, payload: Tensor | None) -> None:
         departures.observe(learner, message)
         match message:
-            case ms.SupplyFragment() if self.at_next_upload:
-                scheduler.call_at(scheduler.now, self.at_next_upload.pop(), learner)
+            case ms.SupplyFragment():
+                self._run_of(learner).begin()
+                if self.at_next_upload:
+                    scheduler.call_at(scheduler.now, self.at_next_upload.pop(), learner)
             case ms.Welcome():
-                run = next(run for run in self.runs if learner.name.startswith(f"{run.name}/"))
+                run = self._run_of(learner)
                 self.lr_scales.setdefault(learner.pid, []).append(run.options.get("lr_scale", 1.0))
                 self.welcomed_by.setdefault(learner.pid, set()).add(message.incarnation)
             case ms.Released():
@@ -78,6 +80,9 @@ class World:
                 self._out_of_epochs.add(learner)
             case ms.Hello() if learner in self._out_of_epochs:
                 self.returned_when_done.add(learner.name)
+
+    def _run_of(self, learner: Process) -> Run:
+        return next(run for run in self.runs if learner.name.startswith(f"{run.name}/"))
 
     def write_status(self, path: Path, status: dict[str, Any]) -> None:
         """Stand in for the function with which a syncer writes its status."""
@@ -105,6 +110,7 @@ class Run:
         self.disks = ROOT / name  # has a directory for the syncer, and one for each shard
         self.path = self.disks / "syncer"
         self.first_mark = 0  # earlier steps belong to a run that was lost
+        self.counts_own_steps = world.scenario.counts_own_steps  # otherwise, its learners share its length
         self.fresh_learner: Service | None = None  # after a lost run, the only one that is sure to be admitted
         self.faults: list[str] = []
         self.safe_marks: set[int] = set()  # steps that a stop or a restart must not lose
@@ -161,10 +167,14 @@ class Run:
     def has_had(self, *faults: str) -> bool:
         return any(fault in self.faults for fault in faults)
 
+    def begin(self) -> None:
+        """Record that a new run gets its model. Its --total-steps are those of a recipe, whatever the scripts count."""
+        self.counts_own_steps = self.world.scenario.counts_own_steps and "total_steps" not in self.options
+
     @property
     def budget(self) -> int | None:
         """The tokens that the run should train, if its length is set in tokens or in the steps of a recipe."""
-        if not self.world.scenario.counts_own_steps and self.job.num_epochs is None:
+        if not self.counts_own_steps and self.job.num_epochs is None:
             return self.options.get("total_tokens", self.job.num_steps * self.options["recipe_learners"] * BATCH_SIZE)
         return self.options.get("total_tokens")
 
@@ -177,6 +187,7 @@ class Run:
         vars(run.job).update(vars(self.job), address=run.job.address, clocks=list(self.job.clocks))
         run.first_mark, run.faults = self.first_mark, list(self.faults)
         run.num_syncer_starts = self.num_syncer_starts
+        run.counts_own_steps = self.counts_own_steps
         return run
 
     def start(self) -> None:
