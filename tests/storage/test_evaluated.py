@@ -29,7 +29,7 @@ from hf_diloco.storage.rollback import keep_as_hourly
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import latest_run, run_at_step
 from hf_diloco.storage.status_file import KeptModel, Status, write_status
-from hf_diloco.syncer.history.continuation import extended
+from hf_diloco.syncer.history.continuation import extended, rolled_back
 from hf_diloco.syncer.history.restore import restore_if_empty
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.monitoring.result import kept_model_lines
@@ -205,6 +205,19 @@ def test_extension_expects_no_learner_that_a_rollback_or_a_branch_has_dismissed(
     run.stored_facts = {"accounts": accounts, "known_learners": [100], "gone_learners": [101], "final": True}
     run.save()
     assert extended(run.directory, latest_run(run.directory), run.run_spec).facts.known_learners == [100, 101]
+
+
+def test_reopened_run_does_not_count_a_learner_that_left_before_the_end(run):
+    accounts = [{"learner_id": learner_id} for learner_id in range(4)]
+    learners = {"known_learners": [0, 2, 3], "gone_learners": [1], "replaced_learners": (0,)}
+    run.stored_facts = {"accounts": accounts, "final": True, **learners}
+    run.save()
+    for learner_id in (2, 3):
+        run.tape.record(events.Leave(learner_id=learner_id, reason="the run is over", for_good=True))
+    final = latest_run(run.directory)
+    facts = extended(run.directory, final, run.run_spec).facts
+    assert (facts.known_learners, facts.replaced_learners) == ([0, 1, 2, 3], (0, 1))
+    assert rolled_back(run.directory, final, final, skips_data=False).facts.replaced_learners == (0, 1)
 
 
 @pytest.mark.parametrize(("target", "is_kept"), [(6, True), (3, False)])

@@ -106,6 +106,14 @@ def _with_fork(ancestry: Ancestry, fork: Fork) -> Ancestry:
     return ancestry._replace(forks=(*ancestry.forks, fork))
 
 
+def _out_of_fleet(saved: SavedRun) -> set[int]:
+    """Return the learners that had been replaced or had left for good at a checkpoint. They count only if they return.
+
+    A final checkpoint is written before the last learners are released, so it does not list those as gone.
+    """
+    return {*saved.facts.replaced_learners, *saved.facts.gone_learners}
+
+
 def rolled_back(directory: RunDirectory, latest: SavedRun, target: SavedRun, *, skips_data: bool) -> SavedRun:
     """Return the base that undoes everything after ``target``.
 
@@ -132,7 +140,7 @@ def rolled_back(directory: RunDirectory, latest: SavedRun, target: SavedRun, *, 
         tokens_undone=max(reached.ledger.tokens_merged - kept.ledger.tokens_merged, 0),
     )
     readers = set(kept.data.state.readers) if target.run_spec.num_epochs else set()
-    replaced = set(target.facts.replaced_learners)
+    replaced = _out_of_fleet(target)
     history = replace(history, known_learners=readers, gone_learners=set(), replaced_learners=replaced)
     # The last merges of a run, and those made while the checkpoint was written, can be later than its step.
     newest_step = max(fork.outer_step, *(version.outer_step for version in target.versions))
@@ -189,7 +197,8 @@ def extended(directory: RunDirectory, final: SavedRun, run_spec: RunSpec, *, has
     # The accounts also have the learners from before a rollback or a branch, whose places others may have taken.
     members = history.known_learners | history.gone_learners
     learner_ids = {account["learner_id"] for account in final.facts.accounts} & members
-    history = replace(history, known_learners=learner_ids, gone_learners=set())
+    replaced = history.replaced_learners | _out_of_fleet(final)
+    history = replace(history, known_learners=learner_ids, gone_learners=set(), replaced_learners=replaced)
     base = _as_new_stage(final.with_spec(run_spec, has_new_data=has_new_data))
     history.scores = final.catalog(history).scores  # This notes the final model's checkpoint while it is known as that.
     return _as_base(base, history, history.ancestry, _tape_end(directory, final))

@@ -103,7 +103,8 @@ class Member:
     linked_at: float = 0.0  # when it last connected
     absent_since: float = 0.0  # when it last disconnected
     absent_because: str = ""  # why it last disconnected
-    has_successor: bool = False  # another id has joined in its absence; see `Members.predecessor_of`
+    # Another id has joined in its absence (see `Members.predecessor_of`), or it left before the run was reopened.
+    has_successor: bool = False
     released_at: float = 0.0
     stopped_early_at: float = math.inf  # when it reported that its script considers the training done
     # If its link breaks while it downloads the final parameters, the syncer waits for its return until this time.
