@@ -140,6 +140,25 @@ def test_resized_buffer_makes_the_run_incomplete_unless_it_is_a_cache(tmp_path: 
     assert is_incomplete(status) == is_persistent
 
 
+@pytest.mark.parametrize("is_persistent", [True, False])
+def test_buffer_of_the_last_step_makes_the_run_incomplete_unless_it_is_a_cache(
+    tmp_path: Path, is_persistent: bool
+) -> None:
+    def create(module: nn.Module, *_: object) -> None:
+        if module.seen == 7:
+            module.register_buffer("center", torch.ones(1), persistent=is_persistent)
+
+    model = Counting()
+    model.register_forward_hook(create)
+    world = World(tmp_path, num_fragments=2, sync_every=4)
+    world.start(train_some, world, 0, 7, steps=7, ends="finishes", model=model, num_shards=1)
+    world.join()
+    status = world.directory.load_status()
+    assert (status.state, status.tokens.lost) == ("finished", 0)
+    assert status.outdated_tensors == ({"center": 0} if is_persistent else {})
+    assert is_incomplete(status) == is_persistent
+
+
 def test_warns_if_no_learner_uploads_buffers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hf_diloco.core.auxiliary.MAX_FOLLOWED_BYTES", 0)
     world = World(tmp_path, num_fragments=2, sync_every=4)

@@ -21,7 +21,7 @@ class AuxiliarySender:
     """Chooses and checks the tensors to send, and warns once about each that the run cannot follow.
 
     Attributes:
-        changed: The names of the stored tensors that are known to change.
+        changed: The names of the tensors that are known to change, and that the saved model needs.
         large: The large ones among them.
     """
 
@@ -60,9 +60,15 @@ class AuxiliarySender:
         """Have a snapshot sent once the current step is merged."""
         self._exchange.hold_auxiliary(lambda: self.usable(read()))
 
-    def hold_last(self, tensors: Mapping[str, Stored], changed: set[str], values: Mapping[str, Tensor]) -> None:
-        """Keep the ``values`` after the last step for :class:`~hf_diloco.protocol.learner.last_upload.LastUpload`."""
+    def hold_last(
+        self, tensors: Mapping[str, Stored], changed: set[str], values: Mapping[str, Tensor], new_names: set[str]
+    ) -> None:
+        """Keep the ``values`` after the last step for :class:`~hf_diloco.protocol.learner.last_upload.LastUpload`.
+
+        That upload also names the tensors which training has created, so that the syncer knows that it lacks them.
+        """
         self._classify(tensors, changed)
+        self.changed |= new_names
         self._exchange.hold_auxiliary(self.usable(values).copy, is_last=True)
 
     def _classify(self, tensors: Mapping[str, Stored], changed: set[str]) -> dict[str, int]:

@@ -77,14 +77,18 @@ class AuxiliaryWatcher:
         values = read_summary() if self._sender else {}
         values |= self._parameters.read_whole(self._detector.changed)
         if self._sender is not None:
-            self._sender.hold_last(tensors, self._detector.changed, values)
+            # A refusal would now lose the last steps and the script's own save, so the run reports what it lacks.
+            self._sender.hold_last(tensors, self._detector.changed, values, self._new_names())
 
     def _filled_names(self) -> set[str]:
         return {name for name, stored in self._parameters.run_tensors().items() if 0 not in stored.shape}
 
+    def _new_names(self) -> set[str]:
+        return self._filled_names() - self._initial_names
+
     def _check_new_buffers(self) -> None:
         """Refuse buffers that training creates or fills, as it does the observers of quantized training."""
-        if new := self._filled_names() - self._initial_names:
+        if new := self._new_names():
             raise UnsupportedError(
                 f"The buffer {min(new)!r} was missing or empty when training started, so the run's model has no room "
                 "for its values. Create it before training, for example by calling the model once, and start a new "

@@ -20,6 +20,7 @@ from hf_diloco.storage.base_model.digests import hash_tensor
 from hf_diloco.storage.global_model.auxiliary import AuxiliaryState, of_model
 from hf_diloco.storage.global_model.initialization import InitialModel
 from hf_diloco.storage.journal import Journal
+from hf_diloco.storage.migrations.adapter_statistics import without_unstored_statistics
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.status.accounting import Ledger
 
@@ -107,8 +108,10 @@ class AuxiliaryService:
                 self._requests[learner_id] = message, dataset
                 self.answer_all()
             case ms.AuxiliaryChanged() if is_open:
-                self._awaited[learner_id] = self._state.tensors.keys() & message.names
-                self._state.announce(self._awaited[learner_id])
+                # The values of a tensor that training has created never arrive, so it ends up as outdated.
+                stored = self._state.tensors.keys()
+                self._awaited[learner_id] = set(without_unstored_statistics(dict.fromkeys(message.names), stored))
+                self._state.announce(stored & message.names)
             case ms.AuxiliaryUpdate():
                 if is_open:
                     num_tokens = self._ledger.account(learner_id).tokens_trained
