@@ -13,6 +13,9 @@ from typing import ClassVar, NamedTuple
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.wait_reason import Wait
 
+# The progress grows this many times as fast as training, until it includes the work of an outage.
+CATCH_UP_FACTOR = 2
+
 
 class Unit(Enum):
     """A unit of length. The value of its :attr:`given` unit is the option that sets a length in it."""

@@ -106,7 +106,14 @@ class TwoFragments(Walker):
 
 @pytest.mark.parametrize(
     ("num_steps", "delay", "num_tokens", "stride", "lost"),
-    [(190, 0, 10, 1.5, 0), (210, 0, 10, 1.0, 2100), (210, 5, 15, 1.0, 3150), (210, 5, 25, 2.0, 0)],
+    [
+        (190, 0, 10, 1.5, 0),
+        (210, 0, 10, 1.0, 2100),
+        (210, 0, 19, 1.0, 3990),
+        (210, 0, 20, 2.0, 2100),
+        (210, 5, 15, 1.0, 3150),
+        (210, 5, 25, 1.0, 5250),
+    ],
 )
 def test_run_ends_with_one_of_two_models_that_were_long_apart(num_steps, delay, num_tokens, stride, lost):
     models = [TwoFragments(1.0), TwoFragments(2.0, num_tokens)]
@@ -117,6 +124,22 @@ def test_run_ends_with_one_of_two_models_that_were_long_apart(num_steps, delay, 
     run.run()
     assert run.state.tensors()["bias"].tolist() == pytest.approx([stride * (num_steps + delay)] * 2, rel=0.03)
     assert run.syncer.ledger.tokens.lost == pytest.approx(lost, rel=0.03)
+
+
+@pytest.mark.parametrize(
+    ("num_tokens", "num_steps", "is_averaged"), [(10, 305, False), (10, 330, True), (30, 250, False), (30, 280, True)]
+)
+def test_model_is_averaged_only_if_its_own_work_leaves_time_to_repair_that(num_tokens, num_steps, is_averaged):
+    """The average needs 105 steps. The tokens of the returning learner bring the end up to twice as near."""
+    total_tokens = num_steps * (10 + num_tokens)
+    run, _ = start([Walker(), Walker(num_tokens=num_tokens)], total_steps=None, total_tokens=total_tokens, **PLAIN)
+    run.run(until=1.5)
+    run.cut(1, 210)
+    run.run()
+    tokens = run.syncer.ledger.tokens
+    assert run.syncer.view.repaired_at <= run.outer_step
+    assert tokens.lost == (0 if is_averaged else pytest.approx(210 * num_tokens, rel=0.05))
+    assert tokens.merged >= 0.99 * total_tokens
 
 
 @pytest.mark.parametrize(("total_steps", "share"), [(110, 1 / 5), (140, 1 / 3)])

@@ -139,7 +139,7 @@ class Rounds:
         self.possible_end = PossibleEnd(self.members, num_epochs)
         self._waits = Waits(config, self.members, self._ending, self.workload, self.deliveries, self.possible_end)
         self.hangs = self._standings.hangs
-        self.rivals = Rivals(self.current, self.shares)
+        self.rivals = Rivals(self.current, self.shares, self.members, self.workload)
         self.has_values = recovered is not None
         if recovered:
             self._roster.recover(recovered, now)
@@ -208,9 +208,7 @@ class Rounds:
             return self._departures.answer_rejection(learner_id, update.fragment_index, found)
         if (member := self.members.get(learner_id)) is None:
             return None
-        verdict = self.rivals.verdict(member, update, self.outer_step, self._num_steps_left)
-        self._actions += self.rivals.take_warnings()
-        return verdict
+        return self.rivals.verdict(member, update, self.outer_step, self._num_steps_left)
 
     @property
     def _num_steps_left(self) -> int:
@@ -218,7 +216,7 @@ class Rounds:
         are_leaving = all(member.connection is not Connection.CONNECTED for member in self.members.values())
         if self.phase is not RunPhase.TRAINING or self.members.suspended_until is not None or are_leaving:
             return 0
-        return self.workload.last_step - self.outer_step
+        return self.workload.steps_left(self.outer_step)
 
     def merged(self, round_id: RoundId, now: float, measures: MergeMeasures | None = None) -> list[Action]:
         """Record that a ``MergeRound`` is complete, and return the actions that publish it."""

@@ -2,7 +2,7 @@
 
 import math
 
-from hf_diloco.protocol.length import Count, LoopSteps, Unit, WorkDone
+from hf_diloco.protocol.length import CATCH_UP_FACTOR, Count, LoopSteps, Unit, WorkDone
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.saved_work import Work
 from hf_diloco.protocol.schedule import Schedule
@@ -16,9 +16,6 @@ from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.status.accounting import Ledger
-
-# The progress grows this many times as fast as training, until it includes the work of an outage.
-_CATCH_UP_FACTOR = 2
 
 
 class Measure:
@@ -168,4 +165,4 @@ class Measure:
 
 def _raised_limit(count: Count, num_trained: float) -> float:
     """Return the limit after more training. It never exceeds the count, so that it cannot be saved up."""
-    return count._replace(limit=count.limit + _CATCH_UP_FACTOR * num_trained).total
+    return count._replace(limit=count.limit + CATCH_UP_FACTOR * num_trained).total

@@ -1,8 +1,9 @@
 """What the syncer's state machine knows about the length and the data of a run."""
 
+import math
 import sys
 
-from hf_diloco.protocol.length import RunLength, Tokens, WorkDone
+from hf_diloco.protocol.length import CATCH_UP_FACTOR, RunLength, Tokens, WorkDone
 from hf_diloco.protocol.syncer.membership.members import Member, Members
 
 _ENDLESS = Tokens(sys.maxsize)
@@ -49,6 +50,18 @@ class Workload:
     def share(self) -> float:
         """Return the share of the run that is done, from 0 to 1."""
         return self.length.share(self.done)
+
+    def steps_left(self, global_step: int) -> int:
+        """Return the global steps until the end, if all the work that the learners hold is merged.
+
+        Work that was trained apart from the run enters the progress gradually, so ``last_step`` does not reflect it.
+        """
+        num_steps, done = self.last_step - global_step, self.done
+        tokens, examples = done.tokens._replace(limit=math.inf), done.examples._replace(limit=math.inf)
+        uncounted = self.length.share(done._replace(tokens=tokens, examples=examples)) - self.share()
+        if uncounted <= 0:
+            return num_steps
+        return round(num_steps * max(1 - uncounted / (1 - self.share()), 1 / CATCH_UP_FACTOR))
 
     def share_left(self, member: Member) -> float:
         """Return the untrained share of the run that a learner could work on."""
