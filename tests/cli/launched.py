@@ -73,7 +73,7 @@ def main() -> None:
     if "--large" in sys.argv:
         config.vocab_size = 66_000  # two matrices with more than a million parameters each
     # One partition has enough examples for a short run, which thus succeeds however little the other learner trains.
-    rows = torch.randint(0, 32, (1024, 16)).tolist()
+    rows = torch.randint(0, 32, (8192, 16)).tolist()
     data = [{"input_ids": row, "labels": row} for row in rows]
     args = TrainingArguments(
         "out", max_steps=int(sys.argv[sys.argv.index("--steps") + 1]), per_device_train_batch_size=2,
