@@ -12,7 +12,7 @@ from hf_diloco.core.spans import size_of
 from hf_diloco.data.leases.bookmark import read_bookmark
 from hf_diloco.data.leases.catalog import Component, digest_of
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.data_records import FILE_SIZE, FileWant, StepData, file_key
+from hf_diloco.protocol.data_records import FILE_SIZE, FileOrder, FileWant, StepData, file_key
 from hf_diloco.storage.migrations.streams import in_keys_of_run, missing_key_versions
 
 pytestmark = pytest.mark.fast
@@ -236,13 +236,27 @@ def test_new_runs_continue_from_the_bookmark_of_a_checkpoint(seeds):
     assert (coverage.num_examples, coverage.num_repeated, world.warnings) == (SIZE, 0, [])
 
 
-def test_new_run_starts_over_if_the_bookmark_is_of_other_files():
-    (world := make_world()).run(until=5)
-    bookmark = world.learners[0].cursor.bookmark
-    files = {f"other-{file}": length for file, length in FILES.items()}
-    world = new_run(bookmark, files)
-    assert finish(world)[1] == examples_of(files)
-    assert ["read from its start" in text for text in world.warnings] == [True]
+OTHER_BUFFER = (FileOrder(0, file_key("file-0"), buffer_sizes=(800,)),)
+
+
+@pytest.mark.parametrize(
+    ("shards", "reason"),
+    [
+        (sharded([f"other-{file}" for file in FILES]).shards, "a position in other files"),
+        (sharded(FILES).shards._replace(family="another partition"), "a position in other files"),
+        (sharded(FILES, orders=OTHER_BUFFER).shards, "its shuffle buffer is 800 instead of 80"),
+        (None, "has read the stream file by file"),
+        (sharded([*FILES, "new"]).shards, None),
+    ],
+)
+def test_bookmark_must_hold_a_position_in_the_stream(shards, reason):
+    world = make_world(dict.fromkeys(FILES, 1000), speeds=())
+    world.start(0, 0.25, shards=sharded(FILES, orders=(OTHER_BUFFER[0]._replace(buffer_sizes=(80,)),)).shards)
+    world.run(until=5)
+    spec = world.spec._replace(shards=shards, start=100)
+    resumed = replace(hello("new", spec), bookmark=world.learners[0].cursor.bookmark, run_key="an earlier run")
+    found = make_world(speeds=()).data.why_unresumable(0, resumed, has_started=False, is_own=False)
+    assert reason in found if reason else found is None
 
 
 def test_bookmark_stays_current_while_long_shards_are_read():

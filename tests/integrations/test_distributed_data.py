@@ -267,14 +267,43 @@ def test_new_run_continues_a_stream_that_an_earlier_run_has_read_in_order(run):
     assert batches(later) == batches(plain)[8:]
 
 
-@pytest.mark.parametrize(("num_shards", "seed"), [(6, 42), (6, 7), (4, 42)])
-def test_checkpoint_holds_the_position_in_an_unchanged_stream_of_shards(run, num_shards, seed):
+@pytest.mark.parametrize("seed", [42, 7])
+def test_checkpoint_holds_the_position_in_an_unchanged_stream_of_shards(run, seed):
     first, second = run(), run("second")
     earlier = learner(first, 0, stream(96, 6), max_steps=8, save_strategy="steps", save_steps=8)
     first.train(earlier)
-    later = learner(second, 0, stream(96, num_shards), max_steps=10, seed=seed)
+    later = learner(second, 0, stream(96, 6), max_steps=10, seed=seed)
     second.train(later, resume_from_checkpoint=f"{earlier.args.output_dir}/checkpoint-8")
-    assert any("read from its start" in str(line) for line in second.lines("warning")) == (num_shards != 6)
+    assert second.lines("data_join")[0]["bookmark"]
+
+
+def test_checkpoint_with_a_position_in_other_files_is_refused(run):
+    first, second = run(), run("second")
+    earlier = learner(first, 0, stream(96, 6), max_steps=8, save_strategy="steps", save_steps=8)
+    first.train(earlier)
+    script = partial(learner, second, 0, stream(96, 4), max_steps=12)
+    refuse_then_start_over(second, script, f"{earlier.args.output_dir}/checkpoint-8", "a position in other files")
+
+
+@pytest.mark.parametrize("remedy", ["restore", "declare"])
+def test_run_does_not_continue_its_files_with_another_shuffle_buffer(run, monkeypatch, remedy):
+    def script(run, buffer_size, max_steps):
+        files = table(240).to_iterable_dataset(3).shuffle(seed=1, buffer_size=buffer_size)
+        return learner(run, 0, files, max_steps=max_steps)
+
+    first = run()
+    first.train(earlier := script(first, 80, max_steps=6))
+    second = run(may_extend=True)
+    second.thread.start()
+    with pytest.raises(LearnerRefusedError, match=r"shuffle buffer is 400 instead of 80.*HF_DILOCO_SAME_DATA=1"):
+        script(second, 400, max_steps=12).train()
+    assert not second.lines("extended")
+    monkeypatch.setenv("HF_DILOCO_SAME_DATA", str(int(remedy == "declare")))
+    later = script(second, 80 if remedy == "restore" else 400, max_steps=12)
+    later.train()
+    second.thread.join(DEADLINE_SECONDS)
+    assert (second.syncer.status()["state"], len(batches(later))) == ("finished", 6)
+    assert remedy == "declare" or set(reads(earlier, later).values()) == {1}
 
 
 def test_data_is_distributed_when_using_add_callback(run):

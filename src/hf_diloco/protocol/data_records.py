@@ -20,6 +20,7 @@ BATCH_STREAM = "batches"  # begins the fingerprint of a stream that makes its ow
 FILE_SIZE = 1 << 30  # positions reserved for one file
 COMPONENT_SIZE = FILE_SIZE << 24  # positions of one source; MAX_COMPONENTS of them fit the integers of a message
 MAX_COMPONENTS = 128
+MAX_OPEN_FILES = 8  # that a reader mixes; they share the size of the script's shuffle buffer
 KEY_LENGTH = 8  # 48 bits, so two of 100,000 files collide with a probability of 2e-5
 
 
@@ -43,6 +44,24 @@ def rest_of_file(position: int) -> Span:
     return position, base_of(position) + FILE_SIZE
 
 
+def buffer_per_file(buffer_size: int) -> int:
+    """Return the part of a script's shuffle buffer that each file gets."""
+    return max(buffer_size // MAX_OPEN_FILES, 1)
+
+
+class FileOrder(NamedTuple):
+    """What decides which rows of one file make the example at each offset.
+
+    It does not depend on the content of the examples, because a script may tokenize or augment them differently.
+    """
+
+    source: int
+    key: str
+    buffer_sizes: tuple[int, ...] = ()  # of the shuffles, as the script gives them
+    num_skipped: int = 0  # rows that `skip` holds out
+    selection: str | None = ""  # a digest of what filters and packing do to its first rows; None if that is unknown
+
+
 class FileList(NamedTuple):
     """Describes a stream whose files can be read independently.
 
@@ -61,6 +80,7 @@ class FileList(NamedTuple):
     names: tuple[str, ...] = ()  # of each source, for the status
     weights: tuple[float, ...] = ()  # of each source
     num_prefetched: int = 0  # examples that a reader loads before they are trained on
+    orders: tuple[FileOrder, ...] = ()  # of a few files
 
     @property
     def component_numbers(self) -> tuple[int, ...]:

@@ -20,6 +20,7 @@ from hf_diloco.protocol.data_records import (
     KEY_LENGTH,
     MAX_COMPONENTS,
     FileList,
+    FileOrder,
     Lease,
     base_of,
     rest_of_file,
@@ -51,6 +52,7 @@ class Component:
     name: str = ""
     num_trained: int = 0
     num_by_epoch: dict[int, int] = field(default_factory=dict)  # trained examples of the latest epochs
+    orders: tuple[FileOrder, ...] = ()  # of the learner that joined last; empty if the run has stored none
 
     @property
     def num_shards(self) -> int:
@@ -132,6 +134,7 @@ class Catalog:
             if is_new:
                 component.add(files.digest, files.keys[source], files.epochs[source])
             component.samples = files.samples_of(source) | component.samples
+            component.orders = tuple(one for one in files.orders if one.source == source) or component.orders
         for number, name in zip(files.component_numbers, files.names, strict=False):
             self.components[number].name = name
         self.newest = files.digest

@@ -27,9 +27,10 @@ class Declaration(NamedTuple):
 
 def resolve_declaration(state: DataState, learner_id: int, hello: Hello) -> Declaration:
     """Give a learner the dataset that it has trained on, or else the only one that fits, if its user asks for that."""
-    spec = hello.data
+    spec = hello.data and hello.data._replace(is_own=hello.has_own_data)
     if spec is None or not hello.declares_same_data:
         return Declaration(spec)
+    spec = spec._replace(shards=spec.shards and spec.shards._replace(orders=()))
     of_others = [data for data in state.datasets.values() if set(data.learner_ids) - {learner_id}]
     if hello.num_shards is not None:
         partition = learner_id % hello.num_shards

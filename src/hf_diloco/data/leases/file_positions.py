@@ -16,6 +16,7 @@ from hf_diloco.data.leases.state import DatasetState, Reader
 from hf_diloco.protocol.data_records import (
     COMPONENT_SIZE,
     FILE_SIZE,
+    MAX_OPEN_FILES,
     DataPlan,
     DataSpec,
     FileWant,
@@ -25,7 +26,6 @@ from hf_diloco.protocol.data_records import (
     rest_of_file,
 )
 
-_MAX_OPEN_FILES = 8  # per reader
 _NUM_SPARE_FILES = 32  # per learner and source, for an outage of the syncer
 
 
@@ -53,7 +53,7 @@ class FilePositions(PositionMap):
         readers[learner_id].shards, readers[learner_id].components = files.digest, files.component_numbers
         self._catalog.register(files, (one.shards for one in readers.values()))
         num_files = sum(size_of(one.listed.get(files.digest, ())) for one in self._catalog.components)
-        num_open = min(max(num_files // (2 * num_learners * files.num_readers), 1), _MAX_OPEN_FILES)
+        num_open = min(max(num_files // (2 * num_learners * files.num_readers), 1), MAX_OPEN_FILES)
         return DataPlan(self.data.spec, num_open_shards=num_open)
 
     def offer(self, demand: Demand) -> Offer:

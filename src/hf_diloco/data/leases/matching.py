@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from hf_diloco.core.spans import positions_of
 from hf_diloco.data.leases.catalog import Catalog, digest_of
-from hf_diloco.protocol.data_records import MAX_COMPONENTS, FileList, split_keys
+from hf_diloco.protocol.data_records import MAX_COMPONENTS, FileList, FileOrder, buffer_per_file, split_keys
 
 _NUM_SOURCES = re.compile(r"(?<=^shards)-\d+")  # part of the stored name of a family
 
@@ -55,6 +55,28 @@ def changes(catalog: Catalog, files: FileList) -> Changes:
     after = {(number, key) for number, keys in sources for key in split_keys(keys)}
     moved = {key for _, key in after - before} & {key for _, key in before - after}
     return Changes(len(after - before), len(before - after), len(moved))
+
+
+def reordered(catalog: Catalog, files: FileList) -> dict[int, str]:
+    """Find the components in which a matched list has other examples at the same offsets. Give a clause for each."""
+    stored = {(number, one.key): one for number, part in enumerate(catalog.components) for one in part.orders}
+    found: dict[int, str] = {}
+    for own in files.orders:
+        number = files.component_numbers[own.source]
+        if (number, own.key) in stored and (difference := _order_difference(own, stored[number, own.key])):
+            found.setdefault(number, difference)
+    return found
+
+
+def _order_difference(own: FileOrder, other: FileOrder) -> str | None:
+    if list(map(buffer_per_file, own.buffer_sizes)) != list(map(buffer_per_file, other.buffer_sizes)):
+        sizes = [" and ".join(f"{size:,}" for size in one.buffer_sizes) or "none" for one in (own, other)]
+        return f"its shuffle buffer is {sizes[0]} instead of {sizes[1]}"
+    if own.num_skipped != other.num_skipped:
+        return f"it skips {own.num_skipped:,} rows of a file instead of {other.num_skipped:,}"
+    if None not in (own.selection, other.selection) and own.selection != other.selection:
+        return "its filters or its packing make other examples of the same rows"
+    return None
 
 
 def _candidates(catalog: Catalog, files: FileList) -> list[tuple[int, bool, int, int]]:

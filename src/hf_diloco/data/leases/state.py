@@ -4,11 +4,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
-from hf_diloco.data.leases.catalog import Catalog, Component
+from hf_diloco.data.leases.catalog import Catalog, Component, span_of
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.epoch_progress import EpochProgress
 from hf_diloco.data.leases.quarantine import Quarantine
-from hf_diloco.protocol.data_records import DataSpec, StepData
+from hf_diloco.protocol.data_records import FILE_SIZE, DataSpec, StepData
 
 _MAX_CHECKS = 256
 
@@ -99,6 +99,10 @@ class DatasetState:
 
     def _num_in_first_epoch(self, spans: Iterable[Span]) -> int:
         return size_of(SpanSet.of(self.catalog.first_epoch() if self.catalog else ()).common(spans))
+
+    def has_partly_trained_file(self, component: int) -> bool:
+        """Return whether a reader would continue a file of a component from some offset."""
+        return any(edge % FILE_SIZE for span in self.trained.common([span_of(component)]) for edge in span)
 
     def compare(self, checks: tuple[tuple[int, int], ...]) -> None:
         """Compare digests of the data with those that were reported earlier."""

@@ -18,7 +18,7 @@ from hf_diloco.data.sources.passes import Passes
 from hf_diloco.data.sources.probe import StreamProbe
 from hf_diloco.data.sources.sampler_order import SamplerOrder
 from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
-from hf_diloco.protocol.data_records import DataPlan, DataSpec
+from hf_diloco.protocol.data_records import DataPlan, DataSpec, FileOrder
 
 _WORKER_OPTIONS = ("timeout", "worker_init_fn", "multiprocessing_context", "prefetch_factor", "persistent_workers")
 
@@ -29,6 +29,7 @@ class FileSurvey(NamedTuple):
     listing: int  # a digest of the paths, sizes and modification times
     digests: dict[FileName, str]
     samples: tuple[tuple[str, str], ...]
+    orders: tuple[FileOrder, ...]
     probe: StreamProbe
 
 

@@ -22,7 +22,7 @@ from hf_diloco.data.sources.probe import StreamProbe, probe_stream
 from hf_diloco.data.sources.source import FileSurvey, Source
 from hf_diloco.protocol.data_records import FileList
 
-_FAMILY = "shards"  # streams are told apart by their files, so that their preprocessing may change
+_FAMILY = "shards"  # streams are told apart by their files, so that their tokenization may change
 _MAX_REPEATS = 256
 
 
@@ -97,7 +97,7 @@ def _with_files(source: Source, survey: FileSurvey | None) -> Source:
         raise NotSplittableError("it has a single shard")
     listing = digest_of(sorted(split.names))
     if survey is None or survey.listing != listing:
-        survey = FileSurvey(listing, split.digests, split.samples(), _probe_files(source.dataset))
+        survey = FileSurvey(listing, split.digests, split.samples(), split.orders(), _probe_files(source.dataset))
     keys = split.keys
     num_batches = 2 + (source.loader.prefetch_factor or 0)  # one is trained on, and one is read ahead
     shards = FileList(
@@ -109,6 +109,7 @@ def _with_files(source: Source, survey: FileSurvey | None) -> Source:
         names=tuple(source_name([one.label for one in part.shards.values()]) for part in split.components),
         weights=tuple(part.weight for part in split.components),
         num_prefetched=num_batches * source.batch_size // source.num_ranks,
+        orders=survey.orders,
     )
     return replace(source, split=split, survey=survey, spec=source.spec._replace(shards=shards))
 

@@ -90,7 +90,7 @@ class DataFeed(ABC):
     def bookmark(self) -> str:
         """The run's latest known position in a stream of files. Only rank 0 receives new ones."""
         received = self._learner.data.cursor.bookmark if isinstance(self._learner, Leader) else ""
-        return received or self.source.bookmark
+        return "" if self.spec.shards is None else received or self.source.bookmark
 
     @property
     def step_size(self) -> int:

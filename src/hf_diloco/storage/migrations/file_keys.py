@@ -28,7 +28,8 @@ def with_key_version(source: Source, version: int) -> Source:
     names = {file: name for name, file in _files_by_name(converted).items()}
     own = _files_by_name(split)
     samples = tuple((names[own[name]], digest) for name, digest in files.samples)
-    files = files._replace(keys=converted.keys, samples=samples, version=version)
+    orders = tuple(one._replace(key=names[own[f"{one.source}:{one.key}"]].partition(":")[2]) for one in files.orders)
+    files = files._replace(keys=converted.keys, samples=samples, orders=orders, version=version)
     return replace(source, split=converted, spec=source.spec._replace(shards=files))
 
 

@@ -46,11 +46,6 @@ def in_keys_of_run(state: DataState, hello: Hello) -> Hello:
     return replace(hello, data=spec._replace(shards=next(known, spec.shards)), other_files=())
 
 
-def is_unconverted(bookmark: str) -> bool:
-    """Return whether :func:`in_keys_of_run` has left a bookmark of release 0.4, because it is of another stream."""
-    return _read_single_line(bookmark) is not None
-
-
 def _catalogs(state: DataState, hello: Hello) -> list[Catalog]:
     assert hello.data is not None
     datasets: Iterable[DatasetState | None] = (*state.datasets.values(), read_bookmark(hello.bookmark, hello.data))

@@ -3,7 +3,7 @@
 import copy
 import logging
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
@@ -14,19 +14,19 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.bookmark import Bookmark, read_bookmark
 from hf_diloco.data.leases.catalog import Catalog, digest_of
 from hf_diloco.data.leases.coverage import Coverage, describe_sum
+from hf_diloco.data.leases.declaration import SAME_DATA
 from hf_diloco.data.leases.identity import describe_dataset, find_dataset
 from hf_diloco.data.leases.ledger import DataLedger
-from hf_diloco.data.leases.matching import changes, matched
+from hf_diloco.data.leases.matching import changes, matched, reordered
 from hf_diloco.data.leases.state import DatasetState, DataState
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
+from hf_diloco.protocol.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec, FileList
 from hf_diloco.protocol.length import DataRead
 from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.storage import events
-from hf_diloco.storage.migrations.streams import is_unconverted
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.bad_data import BadData
@@ -87,20 +87,37 @@ class Distribution:
         ):
             return None
         spec = self.as_stored(hello.data)._replace(start=start)
-        if spec.shards is None or spec.dataset in self.state.datasets or self._continues_in_order(hello, spec):
+        if spec.order != "stream" or spec.dataset in self.state.datasets or self._continues_in_order(hello, spec):
             return None
-        start_over = (
-            "To read the stream from its start, set ignore_data_skip=True in Trainer, or load only the checkpoint's "
-            "weights."
+        reason = _why_bookmark_is_unusable(hello.bookmark, spec)
+        return reason and (
+            f"{reason} To read the stream from its start, set ignore_data_skip=True in Trainer, or load only the "
+            "checkpoint's weights."
         )
-        if not hello.bookmark:
-            return (
-                "Its checkpoint is from plain training, so it has no position in a partition of these files. To "
-                f"continue at the right example, remove shard_dataset: the syncer divides the stream. {start_over}"
-            )
-        if is_unconverted(hello.bookmark) or read_bookmark(hello.bookmark, _with_seed_of(hello.bookmark, spec)):
+
+    def why_reordered(self, learner_id: int, hello: ms.Hello, others: Collection[int]) -> str | None:
+        """Return why a learner would find other examples at the run's positions in its files, if it would.
+
+        ``others`` are the other learners that are training.
+        """
+        if hello.data is None or hello.data.shards is None:
             return None
-        return f"The position in the stream that its checkpoint holds is damaged. Resume from another. {start_over}"
+        name = self.as_stored(hello.data).dataset
+        if name in self.state.datasets:
+            continued = [self.state.datasets[name]]
+        else:  # Only a new site may select its own examples from the files of another.
+            continued = [
+                one for one in self.state.datasets.values() if hello.num_shards or learner_id in one.learner_ids
+            ]
+        for data in continued:
+            is_shared = not set(others).isdisjoint(data.learner_ids)
+            if change := _harmful_change(data, hello.data.shards, is_shared=is_shared):
+                return (
+                    f"Its training stream has the run's files, but {change}, so a partly read file would continue at "
+                    "the wrong example. Restore the stream's shuffle, skip, filters and packing, and seed any random "
+                    f"choice in them. To accept that such files repeat and miss some examples, set {SAME_DATA}=1."
+                )
+        return None
 
     def _start_of(self, learner_id: int, hello: ms.Hello, *, has_started: bool, is_own: bool) -> int:
         """Return the position that the run takes from a learner's checkpoint, or 0."""
@@ -130,14 +147,13 @@ class Distribution:
         if spec.dataset not in self._ledger.state.datasets and self._continues_in_order(hello, spec):
             spec = self.as_stored(spec._replace(dataset=hello.data.dataset, shards=None))
         bookmark = ""
-        if spec.dataset not in self._ledger.state.datasets:
-            bookmark = self._usable_bookmark(learner_id, hello.bookmark, spec)
-        else:
+        if spec.dataset in self._ledger.state.datasets:
             spec = spec.in_units_of(self._ledger.state.datasets[spec.dataset].spec)
-        if bookmark:
+        elif spec.shards is not None and spec.start:  # `why_unresumable` has checked the bookmark
+            bookmark = hello.bookmark
             spec = _with_seed_of(bookmark, spec)
             _start_from(self._ledger, bookmark, spec)
-            spec = self.as_stored(spec)
+            spec = _in_catalog(spec, self._ledger.state.datasets[spec.dataset]) or spec
         if spec.shards is not None:
             spec = self._with_file_changes(learner_id, spec, keeps_keys=bool(bookmark))
         plan = self._ledger.join(learner_id, hello.incarnation, spec, machine=hello.host.partition(",")[0])
@@ -283,9 +299,12 @@ class Distribution:
             return spec._replace(dataset=known, shards=None)
         if spec.shards is None:
             return spec._replace(dataset=f"{spec.dataset}-whole") if spec.dataset in datasets else spec
-        for name, data in datasets.items():
-            if data.catalog is not None and (files := matched(data.catalog, spec.shards)):
-                return spec._replace(dataset=name, shards=files)
+        same_files = [(own, data) for data in datasets.values() if (own := _in_catalog(spec, data))]
+        for own, data in same_files:
+            if not _reordered(data, spec.shards):
+                return own
+        if same_files and not spec.is_own:
+            return same_files[0][0]
         name = f"{spec.dataset}-{len(datasets)}" if spec.dataset in datasets else spec.dataset
         return spec._replace(
             dataset=name, shards=spec.shards._replace(digest=digest_of(spec.shards.keys), components=())
@@ -302,20 +321,6 @@ class Distribution:
         # If the readers would share the files, reading in order is no slower.
         num_readers = self._run_spec.config.expected_learners * spec.shards.num_readers
         return sum(map(len, spec.shards.keys)) // KEY_LENGTH < 2 * num_readers
-
-    def _usable_bookmark(self, learner_id: int, bookmark: str, spec: DataSpec) -> str:
-        """Return the bookmark of a learner that resumes a stream of files, or warn that it has other files."""
-        if spec.shards is None or not spec.start:
-            return ""
-        data = read_bookmark(bookmark, _with_seed_of(bookmark, spec))
-        if data is not None and data.catalog is not None and matched(data.catalog, spec.shards):
-            return bookmark
-        self._tape.warn(
-            f"The checkpoint of learner {learner_id} holds no position for these files, so the stream is read from "
-            "its start, in a new order.",
-            [learner_id],
-        )
-        return ""
 
     def _with_file_changes(self, learner_id: int, spec: DataSpec, *, keeps_keys: bool) -> DataSpec:
         """Complete a learner's list of files for the ledger and the tape, and say how it changes the stream."""
@@ -387,6 +392,50 @@ def _since_last_beginning(tape: Iterable[events.Event]) -> Iterator[events.Event
 def _record_merge(ledger: DataLedger, merge: events.Round) -> None:
     for one in merge.participants:
         ledger.merged(one.learner_id, one.incarnation, merge.fragment_index, one.at_step, one.steps)
+
+
+def _in_catalog(spec: DataSpec, data: DatasetState) -> DataSpec | None:
+    """Describe a stream as a reader of a dataset, if the two have files in common."""
+    files = data.catalog and spec.shards and matched(data.catalog, spec.shards)
+    return spec._replace(dataset=data.spec.dataset, shards=files) if files else None
+
+
+def _reordered(data: DatasetState, files: FileList) -> dict[int, str]:
+    if data.catalog is None or (own := matched(data.catalog, files)) is None:
+        return {}
+    return reordered(data.catalog, own)
+
+
+def _harmful_change(data: DatasetState, files: FileList, *, is_shared: bool = False) -> str | None:
+    """Describe a change of preprocessing in a source that has a partly trained file, or that others are reading."""
+    changed = _reordered(data, files).items()
+    return next((text for number, text in changed if is_shared or data.has_partly_trained_file(number)), None)
+
+
+def _why_bookmark_is_unusable(bookmark: str, spec: DataSpec) -> str | None:
+    if spec.shards is None:
+        if not bookmark:
+            return None
+        return "Its checkpoint has read the stream file by file, which this stream does not allow. Restore the stream."
+    if not bookmark:
+        return (
+            "Its checkpoint is from plain training, so it has no position in a partition of these files. To continue "
+            "at the right example, remove shard_dataset: the syncer divides the stream."
+        )
+    data = read_bookmark(bookmark, _with_seed_of(bookmark, spec))
+    if data is None:
+        return "The position that its checkpoint holds is damaged, or belongs to another stream. Resume from another."
+    if _in_catalog(spec, data) is None:
+        return (
+            "Its checkpoint holds a position in other files, so any examples that both streams have would be trained "
+            "on again. Use the files and the partition of the learner that saved it."
+        )
+    if change := _harmful_change(data, spec.shards):
+        return (
+            f"Its training stream has the files of its checkpoint, but {change}, so a partly read file would continue "
+            "at the wrong example. Restore the stream's shuffle, skip, filters and packing."
+        )
+    return None
 
 
 def _with_seed_of(bookmark: str, spec: DataSpec) -> DataSpec:

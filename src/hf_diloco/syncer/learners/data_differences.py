@@ -24,6 +24,8 @@ def dataset_differences(
     if hello.data is None:
         return
     spec, state = data.as_stored(hello.data), data.state
+    if reason := data.why_reordered(learner_id, hello, _training_others(learner_id, members)):
+        yield Difference("positions", reason)
     if known := state.datasets.get(spec.dataset):
         if conflict := position_conflict(spec, known.spec):
             yield Difference("positions", conflict)

@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy
 from functools import partial
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Any, NamedTuple
 
 import datasets
@@ -23,25 +23,30 @@ from hf_diloco.data.readers.files.parquet import read_on_demand
 from hf_diloco.data.readers.files.storage import is_reachable
 from hf_diloco.data.readers.files.stream_stages import (
     CountedRows,
+    GivenRows,
     GuardedDecoding,
     GuardedMap,
     RowMeter,
     Tally,
     decode_each,
+    single_rows,
 )
 from hf_diloco.data.readers.read_errors import is_environment_error
 from hf_diloco.data.sources.fingerprint import content_of, seeded
-from hf_diloco.protocol.data_records import MAX_COMPONENTS
+from hf_diloco.protocol.data_records import MAX_COMPONENTS, FileOrder, buffer_per_file
 
-MAX_OPEN_FILES = 8  # that a reader mixes; they share the size of the script's shuffle buffer
 _NUM_SAMPLES = 3
 _MIN_ROWS = 8  # of a file
 _MIN_PACKED_ROWS, _MIN_PACKED_BYTES = 100, 1 << 16  # a packing function drops a partial block at the end of each file
+# Consecutive rows that are preprocessed together to compare scripts. Small groups reveal filters, large ones packing.
+_GROUP_SIZES = (9, 1, 2, 3, 5, 15, 31, 63, 127)
 
 _FILE_READERS = ("ExamplesIterable", "ArrowExamplesIterable")
-_MAPS = ("MappedExamplesIterable", "FilteredExamplesIterable")
+_FILTER = "FilteredExamplesIterable"
+_MAPS = ("MappedExamplesIterable", _FILTER)
 _MIXTURES = ("CyclingMultiSourcesExamplesIterable", "RandomlyCyclingMultiSourcesExamplesIterable")
 _SHUFFLE = "BufferShuffledExamplesIterable"
+_SKIP = "SkipExamplesIterable"
 _CONVERSIONS = ("FormattedExamplesIterable", "RebatchedArrowExamplesIterable", "SelectColumnsIterable")
 _OPERATIONS = {"Take": "take", "Repeat": "repeat", "Step": "split_dataset_by_node", "_ShardStage": "shard_dataset"}
 
@@ -164,6 +169,21 @@ class SplitStream:
             raise NotSplittableError(f"its shards hold fewer than {count} rows each")
         return tuple(samples)
 
+    def orders(self) -> tuple[FileOrder, ...]:
+        """Describe how the examples of a few files come about, and of those that ``skip`` cuts."""
+        orders, is_repeatable = [], True
+        for source, component in enumerate(self.components):
+            for place, (key, shard) in enumerate(sorted(component.shards.items())):
+                num_skipped = sum(stage.n for stage in _stages_of(shard, _SKIP))
+                if place >= _NUM_SAMPLES and not num_skipped:
+                    continue
+                # After the first failure, no more rows are fed to what may be a function with a memory.
+                selection = _selection(shard) if is_repeatable else None
+                is_repeatable = selection is not None
+                buffer_sizes = tuple(int(stage.buffer_size) for stage in _stages_of(shard, _SHUFFLE))
+                orders.append(FileOrder(source, key, buffer_sizes, int(num_skipped), selection))
+        return tuple(orders)
+
     def _components(self, keys_for: _KeyFunction, *, seeds_by_depth: bool) -> list[WeightedFiles]:
         """Return the files of each source by their keys, in an order that does not depend on the script's."""
         components = []
@@ -189,7 +209,7 @@ class SplitStream:
             return self._split(stage.ex_iterable)
         if kind == "VerticallyConcatenatedMultiSourcesExamplesIterable":
             return [(1.0, [shard for part in stage.ex_iterables for shard in self._unmixed(part)])]
-        if kind == "SkipExamplesIterable":
+        if kind == _SKIP:
             return [(1.0, _after_skip(self._unmixed(stage.ex_iterable), stage))]
         if kind in _MIXTURES:
             if stage.stopping_strategy not in ("first_exhausted", "all_exhausted"):
@@ -216,6 +236,10 @@ class SplitStream:
 
 def _is_batched(shard: StreamFile) -> bool:
     return any(getattr(stage, "batched", False) for stage in shard.stages)
+
+
+def _stages_of(shard: StreamFile, kind: str) -> list[Any]:
+    return [stage for stage in shard.stages if type(stage).__name__ == kind]
 
 
 def _through(stage: Any, shards: Sequence[StreamFile]) -> list[StreamFile]:
@@ -267,25 +291,27 @@ def _decodes(stage: Any) -> bool:
     return bool(stage.features and require_decoding(stage.features))
 
 
-def _pipeline(shard: StreamFile, seed: int, tally: Tally) -> Any:
-    """Build a copy of the script's pipeline that reads only ``shard``."""
+def _pipeline(shard: StreamFile, seed: int, tally: Tally, rows: list[Any] | None = None) -> Any:
+    """Build a copy of the script's pipeline that reads only ``shard``, or only the given ``rows`` of it."""
     pipeline = _own_reader(shard)
     read_on_demand(pipeline)
-    is_mixed = False
+    if rows is not None:
+        pipeline = GivenRows(pipeline, tally, rows)
+    counts_buffers = rows is not None
     for depth, original in enumerate(shard.stages):
         kind = type(original).__name__
         if kind in _MIXTURES:  # its weights apply to the rows at this place
             pipeline = CountedRows(pipeline, tally, tally.mixture)
-            is_mixed = True
+            counts_buffers = True
             continue
         stage = copy(original)
         stage.ex_iterable, stage._state_dict = pipeline, None
         if kind == _SHUFFLE:
-            stage.buffer_size = max(stage.buffer_size // MAX_OPEN_FILES, 1)
+            stage.buffer_size = buffer_per_file(stage.buffer_size)
             # Mixing a source with others adds stages, which must not change the order within a half-read file.
             num_shuffles = sum(type(one).__name__ == _SHUFFLE for one in shard.stages[:depth])
             stage.generator = np.random.default_rng([seed, depth if shard.seeds_by_depth else num_shuffles])
-            stage = _with_counted_buffer(stage, tally) if is_mixed else stage
+            stage = _with_counted_buffer(stage, tally) if counts_buffers else stage
         if kind in _MAPS and not stage.iter_arrow and not inspect.iscoroutinefunction(stage.function):
             stage = GuardedMap(stage, tally)
         elif kind == "FormattedExamplesIterable" and _decodes(stage):
@@ -309,3 +335,41 @@ def _first_rows(shard: StreamFile, count: int) -> list[bytes] | None:
             return [content_of(row) for _, row in islice(_pipeline(shard._replace(stages=()), 0, Tally()), count)]
     except Exception:
         return None
+
+
+def _selection(shard: StreamFile) -> str | None:
+    """Return a digest of how filters and packing change the number of a file's first rows, or "" if they do not.
+
+    The result is None if rows are bad, or if the same rows give another count the second time, as in a filter that
+    remembers them to remove duplicates.
+    """
+    stages = [stage for stage in shard.stages if type(stage).__name__ != _SKIP]
+    while stages and not (getattr(stages[-1], "batched", False) or type(stages[-1]).__name__ == _FILTER):
+        stages.pop()
+    if not stages:
+        return ""
+    shard = shard._replace(stages=tuple(stages))
+    try:
+        with seeded(0):
+            rows = single_rows(_pipeline(shard._replace(stages=()), 0, Tally()))
+            groups = (list(islice(rows, size)) for size in _GROUP_SIZES)
+            first = next(groups)
+            changes = [_count_changes(shard, first)]
+            if _count_changes(shard, first) != changes[0]:
+                return None
+            changes += [_count_changes(shard, group) for group in groups if group]
+    except Exception:
+        return None
+    return xxhash.xxh64_hexdigest(repr(changes).encode()) if any(changes) else ""
+
+
+def _count_changes(shard: StreamFile, rows: list[Any]) -> list[tuple[int, int]]:
+    """Preprocess rows. Return each change in their number, after the number of shuffles that precede it."""
+    tally = Tally()
+    with seeded(0):
+        copies = [(key, copy(row)) for key, row in rows]  # a function may edit its input
+        num_examples = sum(1 for _ in _pipeline(shard, 0, tally, copies))
+    if tally.num_bad:
+        raise ValueError(tally.error)
+    counts = [len(rows), *(before.num_rows for before, _ in tally.shuffles), num_examples]
+    return [(place, after - before) for place, (before, after) in enumerate(pairwise(counts)) if after != before]

@@ -170,7 +170,7 @@ class GuardedDecoding(_Stage):
         return decode_each(stage.ex_iterable, partial(_apply, stage), self._tally)
 
 
-class _GivenRows(_Stage):
+class GivenRows(_Stage):
     """Stands in for a stage, and yields some rows that were taken from it."""
 
     def __init__(self, ex_iterable: Any, tally: Tally, rows: list[Any]) -> None:
@@ -192,12 +192,16 @@ class _GivenRows(_Stage):
 
 def decode_each(source: Any, decode: Callable[[Any], Iterable[Any]], tally: Tally) -> Iterator[Any]:
     """Pass each row of the stage ``source`` to ``decode``, as a stage of its own, and leave out those that raise."""
-    guard = RowGuard(lambda rows: list(decode(_GivenRows(source, tally, rows))), tally)
-    rows = source
-    if source.iter_arrow:
-        rows = ((key, table.slice(row, 1)) for key, table in source.iter_arrow() for row in range(len(table)))
-    for row in rows:
+    guard = RowGuard(lambda rows: list(decode(GivenRows(source, tally, rows))), tally)
+    for row in single_rows(source):
         yield from guard([row])
+
+
+def single_rows(source: Any) -> Iterator[Any]:
+    """Yield the rows of a stage in the form that :class:`GivenRows` takes."""
+    if source.iter_arrow:
+        return ((key, table.slice(row, 1)) for key, table in source.iter_arrow() for row in range(len(table)))
+    return iter(source)
 
 
 def _apply(stage: Any, rows: Iterable[Any]) -> list[Any]:
