@@ -13,7 +13,7 @@ from hf_diloco.data.leases import positions
 from hf_diloco.data.readers.orders import permute
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry, Fork
-from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.data_records import CONCLUSIVE, Check, DataSpec
 from hf_diloco.protocol.wait_reason import Wait, WaitReason
 from hf_diloco.syncer.learners.data_differences import dataset_differences
 
@@ -124,11 +124,36 @@ def test_coverage_is_unknown_once_learners_disagree_on_the_data():
     world = make_world(speeds=(0.25, 0.25))
     world.run(until=2)
     for learner_id, digest, is_known in [(0, 7, True), (1, 7, True), (1, 8, False), (0, 9, False)]:
-        world.learners[learner_id].cursor.read((), is_step=False, checks=((1, digest),))
+        world.learners[learner_id].cursor.read((), is_step=False, checks=(Check(1, digest),))
         world.run(until=world.now + 1)
         assert world.data.coverage()[0].is_known == is_known
     assert "coverage unknown" in str(world.data.coverage()[0])
-    assert len(world.warnings) == 1
+    assert (len(world.warnings), world.refusals) == (1, [])
+
+
+@pytest.mark.parametrize(
+    ("digests", "weight", "is_stopped"),
+    [
+        ([1, 1, 1], 1, True),
+        ([1, 1, 0, 1, 1], 1, False),
+        ([0, 1], CONCLUSIVE, True),
+        ([1, 1, 1, 1], 0, False),
+    ],
+)
+def test_learner_that_reads_other_examples_is_stopped_and_the_other_trains_its_data(digests, weight, is_stopped):
+    def report(learner_id, digests):
+        checks = tuple(Check(key, digest, weight) for key, digest in enumerate(digests))
+        world.learners[learner_id].cursor.read((), is_step=False, checks=checks)
+        world.run(until=world.now + 1)
+
+    world = make_world("stream", speeds=(0.25, 0.25))
+    world.run(until=2)
+    report(0, [0] * len(digests))
+    report(1, digests + [1] * 3 * is_stopped)  # It is the first to reach the last three.
+    report(0, [0] * (len(digests) + 3))
+    world.run()
+    assert (list(world.learners), len(world.refusals)) == (([0], 1) if is_stopped else ([0, 1], 0))
+    assert set(world.in_global_model()) == set(product(range(2), range(403)))
 
 
 @ORDERS

@@ -27,7 +27,7 @@ from hf_diloco.data.readers.sequential import StreamReader
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.samplers import NotDistributableError
 from hf_diloco.errors import ConfigError
-from hf_diloco.protocol.data_records import COMPONENT_SIZE, FILE_SIZE, DataPlan, Lease, split_keys
+from hf_diloco.protocol.data_records import COMPONENT_SIZE, CONCLUSIVE, FILE_SIZE, DataPlan, Lease, split_keys
 
 pytestmark = pytest.mark.fast
 
@@ -389,9 +389,27 @@ def test_checks_differ_if_streams_diverge_after_their_first_examples():
     streams = [generated(files=[0]), generated(files=[0]).filter(lambda row: row["id"] != 40)]
     sources = list(map(describe, streams))
     assert sources[0].spec.dataset == sources[1].spec.dataset
-    first, second = (dict(read_sequentially(one, DataPlan(one.spec), (70, 80))[0].checks) for one in sources)
-    assert first.keys() == second.keys()
-    assert first != second
+    first, second = (read_sequentially(one, DataPlan(one.spec), (70, 80))[0].checks for one in sources)
+    assert [check.key for check in first] == [check.key for check in second]
+    assert sum(check.weight for check in set(second) - set(first)) == CONCLUSIVE
+
+
+@pytest.mark.parametrize(
+    ("edit", "weight"),
+    [
+        (lambda stream: stream.filter(lambda row: row["id"] != 90), CONCLUSIVE),
+        (lambda stream: stream.map(lambda row: {"id": row["id"] + 1}), 0),
+        (lambda stream: stream.map(lambda row: {"share": 1 / (row["id"] - 90)}), 0),
+    ],
+    ids=["other rows", "other content", "bad row"],
+)
+def test_only_another_length_proves_that_a_file_has_other_examples(edit, weight):
+    stream = generated(files=[0, 1])
+    known = {check.key: check.digest for check in first_epoch(stream)[0].checks}
+    failed = {
+        check for check in first_epoch(edit(stream))[0].checks if known.get(check.key, check.digest) != check.digest
+    }
+    assert max((check.weight for check in failed), default=0) == weight
 
 
 @pytest.mark.parametrize("value", ["true", None])

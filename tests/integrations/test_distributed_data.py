@@ -306,6 +306,24 @@ def test_run_does_not_continue_its_files_with_another_shuffle_buffer(run, monkey
     assert remedy == "declare" or set(reads(earlier, later).values()) == {1}
 
 
+@pytest.mark.parametrize("remedy", ["restore", "declare"])
+def test_learner_is_stopped_if_its_stream_differs_after_its_first_examples(run, monkeypatch, remedy):
+    def script(run, max_steps, *, is_edited):
+        data = table(250).to_iterable_dataset().filter(lambda row: not is_edited or row["input_ids"] != [40])
+        return learner(run, 0, data, max_steps=max_steps)
+
+    first = run()
+    first.train(script(first, 18, is_edited=False))
+    second = run(may_extend=True)
+    second.thread.start()
+    with pytest.raises(LearnerRefusedError, match=r"other examples than an earlier reader.*HF_DILOCO_SAME_DATA=1"):
+        script(second, 40, is_edited=True).train()
+    monkeypatch.setenv("HF_DILOCO_SAME_DATA", str(int(remedy == "declare")))
+    script(second, 40, is_edited=remedy == "declare").train()
+    second.thread.join(DEADLINE_SECONDS)
+    assert second.syncer.status()["state"] == "finished"
+
+
 def test_data_is_distributed_when_using_add_callback(run):
     run = run(expected_learners=2, min_quorum=2)
     trainers = [learner(run, None, table(40)) for _ in range(2)]

@@ -21,6 +21,7 @@ FILE_SIZE = 1 << 30  # positions reserved for one file
 COMPONENT_SIZE = FILE_SIZE << 24  # positions of one source; MAX_COMPONENTS of them fit the integers of a message
 MAX_COMPONENTS = 128
 MAX_OPEN_FILES = 8  # that a reader mixes; they share the size of the script's shuffle buffer
+CONCLUSIVE = 3  # see Check
 KEY_LENGTH = 8  # 48 bits, so two of 100,000 files collide with a probability of 2e-5
 
 
@@ -320,6 +321,18 @@ class Allotment(NamedTuple):
     revoked: Spans = ()  # positions of earlier windows that the readers must not read
 
 
+class Check(NamedTuple):
+    """A digest of data on which all learners must agree.
+
+    Content may differ although the positions are right, as after a random augmentation. So a learner is known to read
+    other examples only when the weights of the checks that it fails in a row add up to ``CONCLUSIVE``.
+    """
+
+    key: int
+    digest: int
+    weight: int = 0
+
+
 class StepData(NamedTuple):
     """A record of the examples used by one optimizer step."""
 
@@ -328,7 +341,7 @@ class StepData(NamedTuple):
     allotments: tuple[Allotment, ...] = ()  # made since the previous step, for replay
     num_padded: int = 0  # examples read again to fill a batch
     dropped: Spans = ()  # left out by drop_last, or beyond the end of a file
-    checks: tuple[tuple[int, int], ...] = ()  # keys and digests of data on which all learners must agree
+    checks: tuple[Check, ...] = ()
     rows: tuple[RowCount, ...] = ()  # of a stream that is leased by file
     skipped: Spans = ()  # left out, because their examples were in a bad batch of another epoch
 

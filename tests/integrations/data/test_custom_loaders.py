@@ -267,7 +267,7 @@ def test_checks_differ_if_learners_shuffle_their_data_between_epochs(is_shuffled
             random.Random(learner_id).shuffle(rows)
         reader.queue.extend([(source.spec.epoch_size, source.spec.epoch_size + 4)])
         list(reader.batches())
-        checks.append(dict(reader.checks))
+        checks.append({check.key: check.digest for check in reader.checks})
     assert set() < checks[0].keys() == checks[1].keys()
     assert (checks[0] != checks[1]) == is_shuffled
 

@@ -1,7 +1,7 @@
 """Statistics on how much of each dataset a run has trained on.
 
 With packing, an example is one packed row. If the batches vary in size, or a stream makes its own, whole batches are
-counted. If learners find different examples at the same position, the status says that coverage is unknown.
+counted. If learners find different content at the same position, the status says that coverage is unknown.
 """
 
 from collections import Counter

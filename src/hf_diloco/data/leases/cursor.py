@@ -14,6 +14,7 @@ from hf_diloco.data.leases.file_stock import FileStock
 from hf_diloco.data.leases.stock import Outlook, RangeStock, Stock
 from hf_diloco.protocol.data_records import (
     Allotment,
+    Check,
     DataFault,
     DataPlan,
     DataSpec,
@@ -236,7 +237,7 @@ class DataCursor:
         num_padded: int = 0,
         dropped: Spans = (),
         epoch_ends: tuple[int, ...] = (),
-        checks: tuple[tuple[int, int], ...] = (),
+        checks: tuple[Check, ...] = (),
         rows: tuple[RowCount, ...] = (),
     ) -> None:
         """Record the data consumed by an optimizer step. Data of a skipped step (``is_step=False``) is not reread."""

@@ -11,6 +11,7 @@ from hf_diloco.data.leases.bookmark import write_files, write_position
 from hf_diloco.data.leases.catalog import span_of, split_by_file
 from hf_diloco.data.leases.coverage import Coverage, SourceCoverage
 from hf_diloco.data.leases.file_leases import FileSupply, Followed
+from hf_diloco.data.leases.matching import reordered
 from hf_diloco.data.leases.positions import Demand, Offer, PositionMap
 from hf_diloco.data.leases.state import DatasetState, Reader
 from hf_diloco.protocol.data_records import (
@@ -48,6 +49,8 @@ class FilePositions(PositionMap):
         assert files is not None
         if not self._catalog.knows(files.digest):
             self._has_files.clear()
+        if reordered(self._catalog, files):  # which is admitted while no file is partly trained
+            self.data.checks.clear()
         self._has_files.discard(learner_id)
         self._followed.pop(learner_id, None)
         readers[learner_id].shards, readers[learner_id].components = files.digest, files.component_numbers

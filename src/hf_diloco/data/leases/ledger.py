@@ -119,7 +119,7 @@ class DataLedger:
             if step.rows:
                 data.quarantine.rows.add(learner_id, step.rows, data.read)
             data.read.add(step.spans)
-            data.compare(step.checks)
+            data.compare(reader, step.checks)
             self._maps[reader.dataset].drop(step.dropped)
             if step.skipped:
                 data.close(step.skipped, is_empty=False)

@@ -8,7 +8,7 @@ from hf_diloco.data.leases.catalog import Catalog, Component, span_of
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.epoch_progress import EpochProgress
 from hf_diloco.data.leases.quarantine import Quarantine
-from hf_diloco.protocol.data_records import FILE_SIZE, DataSpec, StepData
+from hf_diloco.protocol.data_records import CONCLUSIVE, FILE_SIZE, Check, DataSpec, StepData
 
 _MAX_CHECKS = 256
 
@@ -37,6 +37,12 @@ class Reader:
     block_size: int = 0  # see DataSpec.block_size
     step_fill: float = 1.0  # see DataRequest.step_fill
     mixture: str = ""  # see FileList.mixture
+    failed_weight: int = 0  # of the checks that it has failed in a row
+
+    @property
+    def reads_other_examples(self) -> bool:
+        """Whether the process has found other examples than an earlier reader at the same positions."""
+        return self.failed_weight >= CONCLUSIVE
 
     @property
     def mean_step_size(self) -> float:
@@ -104,10 +110,18 @@ class DatasetState:
         """Return whether a reader would continue a file of a component from some offset."""
         return any(edge % FILE_SIZE for span in self.trained.common([span_of(component)]) for edge in span)
 
-    def compare(self, checks: tuple[tuple[int, int], ...]) -> None:
-        """Compare digests of the data with those that were reported earlier."""
-        for key, digest in checks:
-            self.is_consistent &= self.checks.setdefault(key, digest) == digest
+    def compare(self, reader: Reader, checks: tuple[Check, ...]) -> None:
+        """Compare a reader's digests of the data with those that were reported earlier."""
+        for key, digest, weight in checks:
+            if reader.reads_other_examples:  # The remaining readers must not be held to its digests.
+                return
+            if key not in self.checks:
+                self.checks[key] = digest
+            elif self.checks[key] != digest:
+                self.is_consistent = False
+                reader.failed_weight += weight
+            elif weight:
+                reader.failed_weight = 0
             if len(self.checks) > _MAX_CHECKS:
                 del self.checks[next(iter(self.checks))]
 

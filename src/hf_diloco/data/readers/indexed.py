@@ -16,7 +16,7 @@ from hf_diloco.data.sources.fingerprint import digest_of, probe_table, seeded
 from hf_diloco.data.sources.sampler_order import NUM_COMPARED
 from hf_diloco.data.sources.source import Source, with_batches
 from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
-from hf_diloco.protocol.data_records import DataPlan, DataSpec
+from hf_diloco.protocol.data_records import Check, DataPlan, DataSpec
 
 
 class TableReader:
@@ -27,7 +27,7 @@ class TableReader:
         self.queue = SpanQueue()
         self.dropped = SpanQueue()
         self.epoch_ends: tuple[int, ...] = ()
-        self.checks: list[tuple[int, int]] = []  # keys and digests of data on which all learners must agree
+        self.checks: list[Check] = []
         self.num_prefetched = source.loader.num_workers * (source.loader.prefetch_factor or 0)  # batches
         self._source = source
         self._seed = plan.spec.seed
@@ -76,12 +76,12 @@ class TableReader:
         with contextlib.suppress(Exception), without_tokenizer_threads():
             probe = probe_table(source.dataset)
             rows = digest_of(probe.sample.size, probe.sample.rows)
-            self.checks.append((digest_of("rows", epoch, source.form), rows))
+            self.checks.append(Check(digest_of("rows", epoch, source.form), rows))
             # Floats are compared only among the learners that rounded them alike at the start.
-            self.checks.append((digest_of(source.spec.dataset, epoch), digest_of(probe.fingerprints.current)))
+            self.checks.append(Check(digest_of(source.spec.dataset, epoch), digest_of(probe.fingerprints.current)))
         if source.order is not None:
             key = digest_of("order", epoch, source.spec.can_regroup, source.batch_size, source.rank, source.num_ranks)
-            self.checks.append((key, digest_of(self._sampler.first_indices())))
+            self.checks.append(Check(key, digest_of(self._sampler.first_indices())))
 
 
 class _Sampled(NamedTuple):

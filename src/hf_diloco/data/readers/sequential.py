@@ -17,12 +17,12 @@ from hf_diloco.data.sources.batch_stream import BatchStream
 from hf_diloco.data.sources.fingerprint import PrivateRandomness, digest_of, example_digest
 from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import ConfigError
-from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
+from hf_diloco.protocol.data_records import CONCLUSIVE, UNLIMITED, Check, DataPlan
 
 logger = logging.getLogger(__name__)
 
-# To check that all learners see the same stream, a reader hashes each example whose position in the epoch is a power
-# of two or a multiple of this number.
+# To check that all learners see the same stream, a reader hashes a few examples from each position in the epoch that is
+# a power of two or a multiple of this number.
 _CHECK_EVERY = 1 << 16
 _REPORT_SKIPPING_SECONDS = 30.0
 
@@ -43,7 +43,7 @@ class StreamReader:
         self.queue = SpanQueue()
         self.dropped = SpanQueue()
         self.epoch_ends = plan.epoch_ends  # found by reading; packing can change the length from epoch to epoch
-        self.checks: list[tuple[int, int]] = []  # keys and digests of data on which all learners must agree
+        self.checks: list[Check] = []
         self.loading: Spans = ()  # the positions of the batch that is being collated
         self.num_prefetched = 1 if source.drop_last else 0
         self._source = source
@@ -146,8 +146,9 @@ class StreamReader:
             for example in self._examples:
                 self._position += 1
                 count = self._position - span[0]
-                if count.bit_count() == 1 or count % _CHECK_EVERY == 0:
-                    self.checks.append((digest_of("example", epoch, count, self._source.form), example_digest(example)))
+                if _is_checked(count):
+                    key = digest_of("example", epoch, count, self._source.form)
+                    self.checks.append(Check(key, example_digest(example), weight=1))
                 if self._position > position:
                     return [example]
                 if time.monotonic() >= report_at:
@@ -176,3 +177,9 @@ class StreamReader:
                 f"{self._source.batch_size}. Use more data or turn drop_last off."
             )
         self.epoch_ends += (end,)
+
+
+def _is_checked(count: int) -> bool:
+    """Return whether to hash the example that brings an epoch to ``count``."""
+    since_power_of_two = count - (1 << count.bit_length() - 1)
+    return min(since_power_of_two, count % _CHECK_EVERY) < CONCLUSIVE

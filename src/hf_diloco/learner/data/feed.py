@@ -24,7 +24,7 @@ from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.model.gathering import all_gather
 from hf_diloco.learner.model.stored import local_shard
-from hf_diloco.protocol.data_records import Allotment, DataFault, DataSpec, FaultKind, RowCount
+from hf_diloco.protocol.data_records import Allotment, Check, DataFault, DataSpec, FaultKind, RowCount
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ class DataFeed(ABC):
         self._ahead: Batch | None = None  # as in Accelerate's dataloaders, which read one batch ahead
         self._read, self._num_padded = SpanQueue(), 0  # since the last step
         self._dropped: list[Span] = []  # likewise
-        self._checks: list[tuple[int, int]] = []  # likewise
+        self._checks: list[Check] = []  # likewise
         self._rows: list[RowCount] = []  # likewise
         self._epoch_ends = self._plan.epoch_ends
         self._attempt: DataFault | None = None  # announced in this step

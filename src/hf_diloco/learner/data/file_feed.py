@@ -14,7 +14,7 @@ from hf_diloco.learner.data.feed import DataFeed, RankError, describe, is_blamel
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.model.gathering import all_gather
-from hf_diloco.protocol.data_records import FILE_SIZE, DataFault, FileEnd, Lease, Need, RowCount, rest_of_file
+from hf_diloco.protocol.data_records import FILE_SIZE, Check, DataFault, FileEnd, Lease, Need, RowCount, rest_of_file
 from hf_diloco.storage.migrations.file_keys import with_key_version
 
 _MAX_NAMED_LEASES = 1 << 14
@@ -29,7 +29,7 @@ class _RankState(NamedTuple):
     ends: tuple[FileEnd, ...]
     empty: Spans  # positions beyond the end of a file
     faults: tuple[DataFault, ...]
-    checks: tuple[tuple[int, int], ...]
+    checks: tuple[Check, ...]
     rows: tuple[RowCount, ...]
 
 

@@ -47,6 +47,7 @@ class Distribution:
         self._ledger = DataLedger(run_spec.config)
         self._bad_data = BadData(run_spec, links, tape, directory)
         self._has_warned_of_early_pass = False
+        self._declares_same_data: dict[int, bool] = {}  # by learner
 
     @property
     def state(self) -> DataState:
@@ -142,6 +143,7 @@ class Distribution:
             start=self._start_of(learner_id, hello, has_started=has_started, is_own=is_own),
             is_own=hello.has_own_data,
         )
+        self._declares_same_data[learner_id] = hello.declares_same_data
         if not _is_valid(spec):
             raise MessageError(f"Invalid description of the training data: {str(spec)[:400]}")
         if spec.dataset not in self._ledger.state.datasets and self._continues_in_order(hello, spec):
@@ -182,13 +184,15 @@ class Distribution:
         held = tuple(reader.held)
         num_unmerged = len(reader.unmerged)
         data = self._ledger.state.datasets[reader.dataset]
-        was_consistent = data.is_consistent
+        was_consistent, had_other_examples = data.is_consistent, reader.reads_other_examples
         self._ledger.record(learner_id, message)
         self._bad_data.on_report(self._ledger, learner_id, message)
-        if was_consistent and not data.is_consistent:
+        if reader.reads_other_examples and not self._declares_same_data.get(learner_id):
+            self._refuse_other_examples(learner_id, is_news=not had_other_examples)
+        elif was_consistent and not data.is_consistent:
             self._tape.warn(
-                f"Learner {learner_id} read other examples than an earlier reader at the same positions, so some may "
-                "be repeated or missed, and coverage is unknown. Seed every random choice in the dataset.",
+                f"Learner {learner_id} found other content than an earlier reader at the same position, so coverage is "
+                "unknown. Unless the script augments its examples, seed every random choice in the dataset.",
                 [learner_id],
             )
         lease = None
@@ -239,6 +243,7 @@ class Distribution:
     def retire(self, learner_id: int) -> None:
         """Forget the process of a learner that departed long ago."""
         self._ledger.retire(learner_id)
+        self._declares_same_data.pop(learner_id, None)
 
     def rejected(self, learner_id: int) -> None:
         """Exclude the steps of a rejected update from the run's progress."""
@@ -281,6 +286,17 @@ class Distribution:
                 "dataset running to the end.",
                 learner_ids,
             )
+
+    def _refuse_other_examples(self, learner_id: int, *, is_news: bool) -> None:
+        """Stop a learner, also if it has missed an earlier refusal. The others train its examples."""
+        reason = (
+            "Its training stream has other examples than an earlier reader found at the same positions, so some would "
+            "be repeated and others missed. Restore the stream, or seed every random choice in it and start a new "
+            f"run. To continue anyway, as when only the form of the examples differs, set {SAME_DATA}=1."
+        )
+        if is_news:
+            self._tape.warn(f"Learner {learner_id} is stopped. {reason}", [learner_id])
+        self._links.send([learner_id], ms.Refused(reason=reason, is_final=True))
 
     def _warn_of_early_pass(self, learner_id: int) -> None:
         if not self._has_warned_of_early_pass:

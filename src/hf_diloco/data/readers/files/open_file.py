@@ -9,7 +9,7 @@ from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.data.readers.files.stream_stages import Tally
 from hf_diloco.data.readers.read_errors import describe_error, is_environment_error, wait_to_retry
 from hf_diloco.data.sources.fingerprint import PrivateRandomness, columns_of, digest_of, example_digest
-from hf_diloco.protocol.data_records import COMPONENT_SIZE, Lease, RowCount
+from hf_diloco.protocol.data_records import COMPONENT_SIZE, CONCLUSIVE, Check, Lease, RowCount
 
 _CHUNK_SIZE = 16  # examples that are read together, because switching the random state is slow
 _ROWS_PER_COUNT = 1024  # while none of them is bad
@@ -31,7 +31,7 @@ class Findings:
     ended: list[tuple[Lease, int]] = field(default_factory=list)  # with the length of the file
     failed: list[ReadError] = field(default_factory=list)  # nothing from this offset on can be read
     rows: list[RowCount] = field(default_factory=list)
-    checks: list[tuple[int, int]] = field(default_factory=list)
+    checks: list[Check] = field(default_factory=list)
 
     def take(self) -> Findings:
         """Return the findings so far, and forget them."""
@@ -92,7 +92,10 @@ class OpenFile:
             self._findings.failed.append(failure)
         elif self._has_ended:
             self._findings.ended.append((self.lease, self._offset))
-            self._findings.checks.append((digest_of(self._seed, "length"), self._offset))
+            # The user may repair bad rows, which changes the length.
+            weight = 0 if self._has_bad_rows else CONCLUSIVE
+            key = digest_of(self._seed, "length", self._has_bad_rows)
+            self._findings.checks.append(Check(key, self._offset, weight))
         return None
 
     def _open(self) -> None:
@@ -102,6 +105,7 @@ class OpenFile:
         self._examples = self._stream.examples(self._shard, self._seed, self._tally)
         self._offset = 0  # of the next example
         self._num_rows_counted = 0.0
+        self._has_bad_rows = False
 
     def _read_chunk(self) -> None:
         """Read a few examples. In a mixture, read until more rows are consumed, to learn how many an example takes."""
@@ -123,6 +127,7 @@ class OpenFile:
     def _read_one(self, chunk: list[tuple[int, Any]]) -> None:
         offset, (start, stop) = self._offset, self._unread[0]
         value = next(self._examples, self)
+        self._has_bad_rows |= self._tally.num_bad > 0
         if self._tally.num_bad or self._tally.num_tried >= _ROWS_PER_COUNT or value is self:
             count = self._tally.take_count(self.lease.base + offset, self._shard.label)
             if count is not None and (offset >= start or value is self):  # the others belong to another lease
@@ -134,7 +139,7 @@ class OpenFile:
         if offset == 0:
             # Releases of a library may store the same example in different columns.
             key = digest_of(self._seed, "first", sorted(columns_of(value)))
-            self._findings.checks.append((key, example_digest(value)))
+            self._findings.checks.append(Check(key, example_digest(value)))
         if offset >= start:
             chunk.append((offset, value))
             self._num_retries, self._has_failed = 0, False

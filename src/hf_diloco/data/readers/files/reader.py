@@ -13,7 +13,7 @@ from hf_diloco.data.readers.batch import BatchSizes, Cut, Part
 from hf_diloco.data.readers.files.mixer import Delivery, FileMixer, Mixed, Place
 from hf_diloco.data.readers.files.open_file import ReadError
 from hf_diloco.data.sources.source import Source
-from hf_diloco.protocol.data_records import DataPlan, FileEnd, Lease, Need, RowCount
+from hf_diloco.protocol.data_records import Check, DataPlan, FileEnd, Lease, Need, RowCount
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class FileReader:
         ended: Leases whose file has ended, with its length.
         failed: Leases that cannot be read from some offset on.
         rows: Counts of the rows that were preprocessed, and of those that raised and were left out.
-        checks: Keys and digests of data on which all learners must agree.
+        checks: Digests of data on which all learners must agree.
         loading: The positions of a batch whose collation raised.
     """
 
@@ -66,7 +66,7 @@ class FileReader:
         self.ended: list[tuple[Lease, int]] = []
         self.failed: list[ReadError] = []
         self.rows: list[RowCount] = []
-        self.checks: list[tuple[int, int]] = []
+        self.checks: list[Check] = []
         self.loading: Spans = ()
         loader, num_components = source.loader, len(source.split.components)
         self._collate = source.collate
