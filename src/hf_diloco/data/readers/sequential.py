@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 from hf_diloco.core.spans import Span, SpanQueue, Spans, size_of
 from hf_diloco.data.readers.batch import Batch, BatchSizes
-from hf_diloco.data.readers.common_end import minimum_over_ranks, warn_of_unequal_ranks
+from hf_diloco.data.readers.common_end import over_ranks
 from hf_diloco.data.sources.batch_stream import BatchStream
 from hf_diloco.data.sources.fingerprint import PrivateRandomness, digest_of, example_digest
 from hf_diloco.data.sources.source import Source
@@ -35,7 +35,8 @@ class StreamReader:
     Args:
         source: The stream and its batching settings.
         plan: The syncer's plan for it.
-        group: A gloo group of the learner's ranks. If each has its own batches, an epoch ends with the shortest.
+        group: A gloo group of the learner's ranks. If each has its own batches, an epoch ends with the longest stream,
+            and the other ranks fill it with the start of theirs.
     """
 
     def __init__(self, source: Source, plan: DataPlan, group: dist.ProcessGroup | None = None) -> None:
@@ -58,6 +59,7 @@ class StreamReader:
         )
         self._examples: Iterator[Any] = iter(())
         self._epoch, self._position = -1, 0  # of the next example
+        self._own_end = UNLIMITED  # of this rank's stream in that epoch, once it has been reached
         self._randomness = PrivateRandomness(plan.spec.seed)
         if source.rank == 0 and (source.split or source.why_unsplit):
             logger.warning(
@@ -123,18 +125,25 @@ class StreamReader:
 
     def _read(self, epoch: int, span: Span, position: int) -> list[Any]:
         """Return the example at ``position`` as a one-element list, or an empty list if the epoch ends earlier."""
-        own_end = UNLIMITED
+        if epoch != self._epoch:
+            self._own_end = UNLIMITED
+        found = []
         try:
-            found = self._advance(epoch, span, position)
-            own_end = UNLIMITED if found else self._position
+            if position < self._own_end and not (found := self._advance(epoch, span, position)):
+                self._own_end = self._position
         finally:  # a rank that fails must not leave the others waiting here
-            end = minimum_over_ranks(own_end, self._group)
-        if end == UNLIMITED:
-            return found
-        if own_end > end:
-            warn_of_unequal_ranks()
-        self._end_epoch(epoch, span, end)
-        return []
+            end = over_ranks(self._own_end, dist.ReduceOp.MAX, self._group)
+        if position >= end:
+            self._end_epoch(epoch, span, end)
+            return []
+        if not found and self._own_end > span[0]:
+            found = self._advance(epoch, span, span[0] + (position - span[0]) % (self._own_end - span[0]))
+        if not found:
+            raise ConfigError(
+                f"The training stream of rank {dist.get_rank()} yields nothing more in epoch {epoch}, unlike those of "
+                "the other ranks. Give every rank some data in each pass."
+            )
+        return found
 
     def _advance(self, epoch: int, span: Span, position: int) -> list[Any]:
         """Read this rank's stream up to ``position``, and return the example there if it has one."""

@@ -1,7 +1,7 @@
 """The training data of a learner while it takes part in a run."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch.distributed as dist
@@ -9,7 +9,7 @@ from torch import nn
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.readers.batch import Batch
-from hf_diloco.data.readers.common_end import minimum_over_ranks, warn_of_unequal_ranks
+from hf_diloco.data.readers.common_end import EqualBatches
 from hf_diloco.integrations.shared.distribution import DescribeSource, TrainingData, agree_on_source
 from hf_diloco.learner.data.feed import DataFeed, SpanFeed
 from hf_diloco.learner.data.file_feed import FileFeed
@@ -68,6 +68,7 @@ class DataSession:
         self.overlap: OverlapReporter  # after attach
         self.feed: DataFeed | None = None  # after joining a run that distributes data
         self.epoch_tracker: RunProgress | None = None  # likewise
+        self._equal_batches = EqualBatches()
 
     def attach(self, model: nn.Module, learner: Leader | Follower, own_epoch: Callable[[], int]) -> None:
         """Prepare to report a sample of the model's inputs, from which the syncer measures repeated data."""
@@ -111,12 +112,9 @@ class DataSession:
             self.overlap.leased_epoch = batch.epoch
         return batch
 
-    def on_all_ranks(self, batches: list[Any]) -> list[Any]:
-        """Cut the batches of a step to the number that every rank has, if the data is not distributed."""
-        count = minimum_over_ranks(len(batches), self._group)
-        if count < len(batches):
-            warn_of_unequal_ranks()
-        return batches[:count]
+    def on_all_ranks(self, epoch_iterator: Iterator[Any], count: int) -> list[Any]:
+        """Return as many batches of a step as every rank has, if the data is not distributed."""
+        return self._equal_batches.take(epoch_iterator, count, self._group)
 
     def gather(self, own: Any) -> list[Any]:
         """Return a small value of each rank. This waits for the other ranks, but not for a device."""
@@ -131,6 +129,7 @@ class DataSession:
     def close(self) -> None:
         """Stop reading, and release the process group. Safe to call more than once."""
         self.overlap.close()
+        self._equal_batches = EqualBatches()  # stops the DataLoader workers of its passes
         if self.feed is not None:
             self.feed.close()
         group = self._group

@@ -97,6 +97,9 @@ def _agree(source: Source | None, group: dist.ProcessGroup | None) -> Source | N
         return None
     if not source.first_items:
         return source
+    if source.spec.order == "stream" and source.spec.epoch_size:  # an epoch ends with the longest stream of any rank
+        epoch_size = max(one.spec.epoch_size or 0 for one in ranks)
+        source = replace(source, spec=source.spec._replace(epoch_size=epoch_size))
     starts = [one.first_items for one in ranks]  # a stream of batches differs per rank, unless it is dispatched
     if source.order is not None and source.order.is_per_rank:
         starts = list({one.rank: one.first_items for one in ranks}.values())

@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from enum import Enum, auto
 from functools import partial
-from itertools import islice
 from typing import Any, NoReturn, cast
 
 from transformers import Trainer, TrainerCallback, TrainerControl
@@ -179,7 +178,7 @@ class TrainerAdapter:
     ) -> Any:
         session = self._session
         if session.data is None or session.unused_pass is None:
-            batches = session.member.data.on_all_ranks(list(islice(epoch_iterator, num_batches)))
+            batches = session.member.data.on_all_ranks(epoch_iterator, num_batches)
             return original(iter(batches), num_batches, *args, **kwargs)
         self._used_patches.add("get_batch_samples")
         session.unused_pass.is_starting = False
