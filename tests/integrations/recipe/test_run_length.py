@@ -179,6 +179,29 @@ def test_undistributed_epochs_are_incomplete_until_a_lost_reader_returns(run):
     assert (status.state, is_incomplete(status)) == ("finished", False)
 
 
+def test_run_by_steps_is_incomplete_until_a_lost_site_has_trained_its_data(run, monkeypatch):
+    class Crashes(TrainerCallback):
+        def on_step_end(self, args, state, control, **kwargs):
+            if state.global_step == 10:
+                raise OSError("the site is lost")
+
+    monkeypatch.setenv("HF_DILOCO_OWN_DATA", "1")
+    first = run(finish_wait_seconds=0, link_timeout_seconds=0.1, min_quorum=1)
+    first.thread.start()
+    site = learner(first, 1, table(60), max_steps=20)
+    site.add_callback(Crashes())
+    with pytest.raises(OSError, match="the site is lost"):
+        site.train()
+    adapter(site).close()
+    learner(first, 0, table(8), max_steps=20).train()
+    first.thread.join(DEADLINE_SECONDS)
+    assert is_incomplete(first.directory.load_status())
+
+    second = run(may_extend=True, finish_wait_seconds=0, link_timeout_seconds=0.1)
+    second.train(learner(second, 1, table(60), max_steps=40))
+    assert not is_incomplete(second.directory.load_status())
+
+
 def test_run_by_steps_that_repeats_no_example_needs_no_further_partition(run):
     seen, status = train_partition(run, 0, max_steps=3)
     assert (len(seen), seen.total(), is_incomplete(status)) == (12, 12, False)

@@ -70,6 +70,24 @@ def test_unread_partition_is_judged_alike_whether_or_not_its_reader_joined(has_j
 
 
 @pytest.mark.parametrize(
+    ("num_unread", "num_of_other", "state", "expected"),
+    [
+        (101, 501, "absent", True),
+        (100, 501, "absent", False),
+        (101, 500, "absent", False),
+        (101, 501, "finished", False),
+    ],
+)
+def test_run_by_steps_must_not_repeat_data_in_place_of_a_lost_site(num_unread, num_of_other, state, expected):
+    other, own = two_datasets(2000 - num_unread)
+    status = status_of(
+        coverage=(replace(other, num_examples=500, num_trained=num_of_other), replace(own, num_examples=2000))
+    )
+    status.learners[1].state = state
+    assert is_incomplete(status) == expected
+
+
+@pytest.mark.parametrize(
     ("num_trained", "changes", "code"),
     [
         (0, {}, 78),

@@ -33,8 +33,20 @@ def _had_enough_partitions(status: Status) -> bool:
 def _was_lost(row: LearnerStatus, status: Status) -> bool:
     """Return whether a learner that counted the epochs of its own data failed before their end, and did not return."""
     counts_own_epochs = not (status.coverage or status.recipe_steps or status.total_tokens)
-    has_failed = row.evicted or (row.state == "absent" and not row.finished)
-    return counts_own_epochs and has_failed and (row.global_step or 0) < (1 - LENGTH_TOLERANCE) * status.outer_step
+    is_behind = (row.global_step or 0) < (1 - LENGTH_TOLERANCE) * status.outer_step
+    return counts_own_epochs and _has_failed(row) and is_behind
+
+
+def _has_failed(row: LearnerStatus) -> bool:
+    return row.evicted or (row.state == "absent" and not row.finished)
+
+
+def _was_displaced(dataset: Coverage, status: Status) -> bool:
+    """Return whether a run by steps has repeated other data in place of a dataset that lost all its readers."""
+    rows = [row for row in status.learners if row.learner_id in dataset.learner_ids]
+    is_short = (dataset.num_unread or 0) > LENGTH_TOLERANCE * (dataset.num_examples or 0)
+    others = [other for other in status.coverage if other is not dataset]
+    return is_short and bool(rows) and all(map(_has_failed, rows)) and any(map(_was_repeated, others))
 
 
 def _was_repeated(dataset: Coverage) -> bool:
@@ -62,7 +74,7 @@ def left_out_lines(status: Status) -> list[str]:
         readers = f"learner{'s' * (len(dataset.learner_ids) > 1)} {', '.join(map(str, dataset.learner_ids))}"
         if not dataset.num_trained:
             lines.append(f"The dataset of {readers} was left out: none of its examples were merged.")
-        elif status.total_epochs and dataset.num_unread:
+        elif dataset.num_unread and (status.total_epochs or _was_displaced(dataset, status)):
             counts = f"{dataset.num_unread:,} of {dataset.num_unread + dataset.num_trained:,}"
             lines.append(f"Part of the dataset of {readers} was left out: {counts} {dataset.unit} were not merged.")
     return lines

@@ -200,8 +200,9 @@ def decode_each(source: Any, decode: Callable[[Any], Iterable[Any]], tally: Tall
 def single_rows(source: Any) -> Iterator[Any]:
     """Yield the rows of a stage in the form that :class:`GivenRows` takes."""
     if source.iter_arrow:
-        return ((key, table.slice(row, 1)) for key, table in source.iter_arrow() for row in range(len(table)))
-    return iter(source)
+        yield from ((key, table.slice(row, 1)) for key, table in source.iter_arrow() for row in range(len(table)))
+    else:
+        yield from source
 
 
 def _apply(stage: Any, rows: Iterable[Any]) -> list[Any]:
