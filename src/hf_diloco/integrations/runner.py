@@ -18,17 +18,16 @@ from hf_diloco.integrations.shared.setup.rank_store import is_first_rank
 from hf_diloco.integrations.shared.setup.refusals import reject
 from hf_diloco.links.prestart import prestart_link
 from hf_diloco.processes import lifecycle
-from hf_diloco.processes.target import LEARNER_ID_PLACEHOLDER, NOT_ATTACHABLE, Target
+from hf_diloco.processes.own_arguments import expand_arguments
+from hf_diloco.processes.target import NOT_ATTACHABLE, Target
 
 _PROGRAM_OPTIONS = ("training_script", "training_script_args", "module", "no_python", "quiet")
 
 
 def find_target(argv: Sequence[str]) -> Target:
     """Parse the training command, expanding ``{learner_id}``. Exit with an error if the program does not exist."""
-    learner_id = os.environ.get("HF_DILOCO_LEARNER_ID")
-    if learner_id and any(LEARNER_ID_PLACEHOLDER in word for word in argv):
-        os.environ.setdefault("HF_DILOCO_OWN_DATA", "1")  # The argument may name the learner's data.
-        argv = [word.replace(LEARNER_ID_PLACEHOLDER, learner_id) for word in argv]
+    if learner_id := os.environ.get("HF_DILOCO_LEARNER_ID"):
+        argv = expand_arguments(argv, learner_id)
     try:
         return Target.parse(argv)
     except ConfigError as error:

@@ -31,7 +31,7 @@ _OUTER_PREFIXES = (
 # These belong to another run, or to the learner that this process is part of. All other settings are inherited.
 _OTHER_RUN = (
     "HF_DILOCO_SYNCER", "HF_DILOCO_LEARNER_ID", "HF_DILOCO_TOKEN", "HF_DILOCO_TOKEN_FILE", "HF_DILOCO_NUM_RANKS",
-    "HF_DILOCO_LIFECYCLE_FILE", "HF_DILOCO_TURN_HOLDER",
+    "HF_DILOCO_LIFECYCLE_FILE", "HF_DILOCO_TURN_HOLDER", "HF_DILOCO_OWN_ARGUMENTS",
 )  # fmt: skip
 _SYNCER_ONLY = ("HF_DILOCO_SYNCER_SECRET", "HF_DILOCO_SYNCER_SECRET_FILE")
 

@@ -8,12 +8,14 @@ from typing import Any
 from torch import nn
 
 from hf_diloco.core.scalars import plain
+from hf_diloco.data.leases.declaration import OWN_DATA
 from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import ConfigError
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.learner.model.traits import model_traits, reference_traits
 from hf_diloco.learner.model.vocabulary import tokenizer_traits
 from hf_diloco.libraries import loaded_versions
+from hf_diloco.processes.own_arguments import may_select_data
 from hf_diloco.protocol.recipe_batch import RecipePosition
 from hf_diloco.protocol.schedule import StepSpec, TrainingSpec
 from hf_diloco.protocol.traits import FrozenTensor, Trait
@@ -37,6 +39,7 @@ class JoiningScript:
     accelerator: Any = None  # The accelerator that clips the gradients
     processing_class: Any = None  # The tokenizer or processor to export
     references: Mapping[str, nn.Module] = field(default_factory=dict)  # Untrained models that the loss depends on
+    outputs: tuple[str, ...] = ()  # The directories and names under which the script saves and logs
 
     # The checkpoint that the model was loaded from. A new run starts at its position.
     resumed_at: int = 0  # The global step
@@ -68,6 +71,12 @@ def frozen_of(parameters: ModelParameters) -> tuple[FrozenTensor, ...] | None:
     """Describe the frozen tensors. If there are too many, return ``None``, so that only their digest is compared."""
     tensors = tuple(parameters.frozen_tensors.values())
     return tensors if len(tensors) <= _MAX_FROZEN_TENSORS else None
+
+
+def has_own_data(script: JoiningScript) -> bool:
+    """Return whether the learner reads a partition, or its user has said that it may have other data than the run."""
+    is_own = is_declared(OWN_DATA) if os.environ.get(OWN_DATA) else may_select_data(script.outputs)
+    return is_own or script.num_shards is not None
 
 
 def is_declared(variable: str) -> bool:

@@ -18,13 +18,13 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.data.leases.cursor import DataCursor
-from hf_diloco.data.leases.declaration import OWN_DATA, SAME_DATA
+from hf_diloco.data.leases.declaration import SAME_DATA
 from hf_diloco.errors import DiLoCoWarning, SyncerUnreachableError, UndeliveredWorkError, UnsupportedError
 from hf_diloco.learner.auxiliary.loading import request_for
 from hf_diloco.learner.auxiliary.sender import AuxiliarySender
 from hf_diloco.learner.base_offer import has_offer
 from hf_diloco.learner.data.client import DataClient
-from hf_diloco.learner.description import JoiningScript, frozen_of, is_declared, traits_of
+from hf_diloco.learner.description import JoiningScript, frozen_of, has_own_data, is_declared, traits_of
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import JoinTimeout, WaitLog, announce_join, check_healed, rpc_link, send_files, supply
 from hf_diloco.learner.model.parameters import ModelParameters
@@ -110,7 +110,7 @@ class Leader(Rank):
             apply_lag_steps=self._ranks.lag_steps,
             data=data,
             why_undivided=script.why_undivided,
-            has_own_data=is_declared(OWN_DATA) or script.num_shards is not None,
+            has_own_data=has_own_data(script),
             declares_same_data=is_declared(SAME_DATA),
             bookmark=script.source.bookmark if script.source else "",
             resumed_at=script.resumed_at,

@@ -17,6 +17,8 @@ from transformers import LlamaForCausalLM, LlamaForSequenceClassification, PreTr
 
 from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.integrations.runner import find_target
+from hf_diloco.learner.description import JoiningScript, has_own_data
+from hf_diloco.processes.own_arguments import expand_arguments
 from hf_diloco.storage.base_model.files import stored_digest
 from hf_diloco.storage.saved_run import latest_run
 
@@ -220,11 +222,46 @@ def test_export_has_the_chat_template_of_the_last_stage(run):
         assert (stage.directory.model / "chat_template.jinja").read_text() == template
 
 
-@pytest.mark.parametrize(("argument", "declared"), [("part-{learner_id}.jsonl", "1"), ("all.jsonl", None)])
-def test_learner_id_in_an_argument_declares_own_data(argument, declared):
+@pytest.mark.parametrize(
+    ("arguments", "is_declared"),
+    [
+        ("all.jsonl", False),
+        ("part-{learner_id}.jsonl", True),
+        ("--output_dir out-{learner_id} --run-name=run-{learner_id} args.logging_dir=logs/{learner_id}", False),
+        ("--output_dir lr=0.1/{learner_id}", False),
+        ("--output_dir out-{learner_id} --train_file part-{learner_id}.jsonl", True),
+        ("--output_dir=out.output_dir part-{learner_id}.jsonl", True),
+        ("--site {learner_id}", True),
+        ("--out=./saved/{learner_id}/", False),
+        ("--out saved/{learner_id} --data saved/{learner_id}/train.jsonl", True),
+    ],
+)
+def test_learner_id_declares_own_data_unless_it_names_an_output(arguments, is_declared):
+    script = JoiningScript(total_steps=1, outputs=("saved/3",))
     with mock.patch.dict(os.environ, HF_DILOCO_LEARNER_ID="3"):
-        find_target([__file__, argument])
-        assert os.environ.get("HF_DILOCO_OWN_DATA") == declared
+        target = find_target([__file__, *arguments.split()])
+        assert " ".join(target.arguments) == arguments.format(learner_id=3)
+        find_target(target.words)  # as when the program starts itself again
+        assert has_own_data(script) == is_declared
+        os.environ["HF_DILOCO_OWN_DATA"] = str(not is_declared)
+        assert has_own_data(script) != is_declared
+
+
+@pytest.mark.parametrize("remedy", ["seed", "data argument"])
+def test_output_directory_of_each_learner_does_not_excuse_another_split(run, monkeypatch, tmp_path, remedy):
+    def script(learner_id, seed, *arguments):
+        monkeypatch.setenv("HF_DILOCO_OWN_ARGUMENTS", "")
+        output_dir, run_name, *_ = expand_arguments(
+            [f"{tmp_path}/out-{{learner_id}}", "run-{learner_id}", *arguments], str(learner_id)
+        )
+        rows = table(100).train_test_split(test_size=0.2, seed=seed)["train"]
+        return learner(run, learner_id, rows, max_steps=20, output_dir=output_dir, run_name=run_name)
+
+    run = run(link_timeout_seconds=0.1, finish_wait_seconds=0)
+    crash(run, script(0, 0))
+    assert_refused(run, script(1, 1), "seed every split")
+    finish(run, script(1, 0) if remedy == "seed" else script(1, 1, "part-{learner_id}.jsonl"))
+    assert len(coverage(run)) == (1 if remedy == "seed" else 2)
 
 
 @pytest.mark.parametrize("attribute", ["ref_model", "teacher_model"])

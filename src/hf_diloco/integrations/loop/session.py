@@ -93,6 +93,7 @@ class LoopSession:
             recipe_position=recipe_position(state),
             work_record=str(state.get("work", "")),
             processing_class=setup.processing_class,
+            outputs=_outputs(setup.accelerator),
             accelerator=setup.accelerator,
             optimizer=setup.optimizer,
             scheduler=setup.scheduler,
@@ -272,3 +273,8 @@ class LoopSession:
 def _loss_and_score(evaluate: Callable[[], float]) -> tuple[float, float] | None:
     loss = finite(evaluate())
     return None if loss is None else (loss, loss)
+
+
+def _outputs(accelerator: Any) -> tuple[str, ...]:
+    directories = (getattr(accelerator, name, None) for name in ("project_dir", "logging_dir"))
+    return tuple(str(directory) for directory in directories if directory)

@@ -30,7 +30,7 @@ from hf_diloco.integrations.trainer.data import TrainerData
 from hf_diloco.integrations.trainer.intervals import Intervals
 from hf_diloco.integrations.trainer.loss import RecentLoss
 from hf_diloco.integrations.trainer.saving.checkpoints import last_position, saved_position
-from hf_diloco.integrations.trainer.saving.directories import is_assigned, use_learner_directory
+from hf_diloco.integrations.trainer.saving.directories import is_assigned, script_outputs, use_learner_directory
 from hf_diloco.integrations.trainer.saving.user_files import link_user_files
 from hf_diloco.integrations.trainer.sequence_parallel import check_sequence_parallelism
 from hf_diloco.integrations.trainer.steps import num_steps_to_skip
@@ -144,6 +144,7 @@ def describe_script(trainer: Trainer, objects: Mapping[str, Any], *, follows_len
         work_record=last_position(trainer).get("work", ""),
         processing_class=objects.get("processing_class"),
         references={name: model for name, model in references.items() if isinstance(model, nn.Module)},
+        outputs=script_outputs(args),
         accelerator=trainer.accelerator,
         optimizer=objects.get("optimizer"),
         scheduler=objects.get("lr_scheduler"),

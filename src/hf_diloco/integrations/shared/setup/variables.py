@@ -20,7 +20,7 @@ _CONNECTION = (_SYNCER, "HF_DILOCO_TOKEN", "HF_DILOCO_TOKEN_FILE", "HF_DILOCO_LE
 SETTINGS = (
     *(field.name for field in dataclasses.fields(DiLoCoPlugin)),
     "address_file", "attach", "distribute_data", "kernels", "learner_threads", "lifecycle_file", "log_level",
-    "num_ranks", "own_data", "proxy", "replay_outputs", "run_date", "same_data", "saved_marker",
+    "num_ranks", "own_arguments", "own_data", "proxy", "replay_outputs", "run_date", "same_data", "saved_marker",
     "shared_directory", "syncer_secret", "syncer_secret_file", "syncer_threads", "turn_holder",
 )  # fmt: skip
 # Kubernetes defines such variables in every pod, for a service whose name starts with hf-diloco.

@@ -72,6 +72,14 @@ def use_learner_directory(args: TrainingArguments, learner_id: int | None) -> No
         _set_aside(own).rmdir()
 
 
+def script_outputs(args: TrainingArguments) -> tuple[str, ...]:
+    """Return the directory and the names of Trainer's outputs, also as they were before ``use_learner_directory``."""
+    own = Path(args.output_dir or "tmp_trainer")
+    run_name = (args.run_name or "").removesuffix(f"-{own.name}")
+    shared = own.parent if is_assigned(own.absolute()) else own
+    return tuple(filter(None, (str(own), str(shared), run_name, args.hub_model_id)))
+
+
 def is_assigned(directory: Path) -> bool:
     """Return whether a directory is a learner subdirectory assigned by hf-diloco, not a path set by the script."""
     return directory in _assigned
