@@ -3,9 +3,10 @@
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from hf_diloco.core.scalars import plain
 from hf_diloco.data.leases.declaration import OWN_DATA
@@ -14,14 +15,18 @@ from hf_diloco.errors import ConfigError
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.learner.model.traits import model_traits, reference_traits
 from hf_diloco.learner.model.vocabulary import tokenizer_traits
+from hf_diloco.learner.origin import Origin
 from hf_diloco.libraries import loaded_versions
 from hf_diloco.processes.own_arguments import may_select_data
 from hf_diloco.protocol.recipe_batch import RecipePosition
 from hf_diloco.protocol.schedule import StepSpec, TrainingSpec
-from hf_diloco.protocol.traits import FrozenTensor, Trait
+from hf_diloco.protocol.traits import FrozenTensor, Trait, WeightsOrigin
+from hf_diloco.storage.base_model.files import base_names
 
 # Each takes about 350 bytes, and a message may have 32 MB.
 _MAX_FROZEN_TENSORS = 40_000
+# Every checkpoint of Trainer or Accelerate has one of these files.
+_CHECKPOINT_FILES = ("trainer_state.json", "random_states_0.pkl")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,6 +76,26 @@ def frozen_of(parameters: ModelParameters) -> tuple[FrozenTensor, ...] | None:
     """Describe the frozen tensors. If there are too many, return ``None``, so that only their digest is compared."""
     tensors = tuple(parameters.frozen_tensors.values())
     return tensors if len(tensors) <= _MAX_FROZEN_TENSORS else None
+
+
+def weights_origin(parameters: ModelParameters, script: JoiningScript) -> WeightsOrigin:
+    """Tell where the model's present weights come from, without involving other ranks."""
+    if script.resumed_at:
+        return "checkpoint" if any(map(_is_in_checkpoint, base_names(parameters.model))) else "replaced"
+    origin = Origin()
+    for name, tensor in parameters.trainable.items():
+        local = tensor.to_local() if hasattr(tensor, "to_local") else tensor
+        if len(parameters.shapes[name]) == 1 and type(local) in (Tensor, nn.Parameter):
+            origin.record_tensor(name, local.detach())
+    if origin.is_trained:
+        return "trained"
+    return "untrained" if origin.is_untrained else "unknown"
+
+
+def _is_in_checkpoint(name: str) -> bool:
+    """Return whether a model's name is the directory of a training checkpoint, or a directory in one."""
+    directories = (Path(name), Path(name).absolute().parent) if os.path.isdir(name) else ()
+    return any(os.path.isfile(directory / file) for directory in directories for file in _CHECKPOINT_FILES)
 
 
 def has_own_data(script: JoiningScript) -> bool:

@@ -24,7 +24,7 @@ from hf_diloco.learner.auxiliary.loading import request_for
 from hf_diloco.learner.auxiliary.sender import AuxiliarySender
 from hf_diloco.learner.base_offer import has_offer
 from hf_diloco.learner.data.client import DataClient
-from hf_diloco.learner.description import JoiningScript, frozen_of, has_own_data, is_declared, traits_of
+from hf_diloco.learner.description import JoiningScript, frozen_of, has_own_data, is_declared, traits_of, weights_origin
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import JoinTimeout, WaitLog, announce_join, check_healed, rpc_link, send_files, supply
 from hf_diloco.learner.model.parameters import ModelParameters
@@ -117,6 +117,7 @@ class Leader(Rank):
             recipe_position=script.recipe_position,
             run_key=script.resumed_from,
             weights_digest=sample_digest(parameters.trainable, parameters.shared_digests()),
+            weights_origin=weights_origin(parameters, script),
             has_base_files=has_offer(parameters.model),
             saved_work=self._saved.offer(parameters, data) if self._saved else None,
             training=script.training,

@@ -27,6 +27,11 @@ class Origin:
         """The verdict, once all weights have been recorded."""
         return self._has_scales and not self._is_trained
 
+    @property
+    def is_trained(self) -> bool:
+        """Whether a recorded weight is known to be trained. Without normalization layers, neither may be known."""
+        return self._is_trained
+
     def record_offer(self, offer: ms.OfferBase) -> None:
         """Record how the model compares with its files. This precedes its weights."""
         self._loaded = {tensor.name for tensor in offer.tensors}

@@ -30,6 +30,8 @@ class TrainingSpec(NamedTuple):
     optimizer_label: str = ""  # Unlike `optimizer`, this names the variant, in which learners may differ.
     script_rate: float = 0.0  # The optimizer was created with this rate. Unlike `peak_rates`, no checkpoint changes it.
     num_steps: int = 0  # The script's own length
+    scheduled_steps: int = 0  # The length of its schedule. Unlike `num_steps`, this never counts a loop's batches.
+    options: tuple[tuple[str, str], ...] | None = None  # of a schedule of Transformers, apart from its steps
 
 
 class StepSpec(NamedTuple):

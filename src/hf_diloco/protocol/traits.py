@@ -9,6 +9,9 @@ TraitKind = Literal[
     "library", "attention", "loading", "configuration", "tokenizer", "dropout", "vocabulary", "labels", "adapter",
     "precision",
 ]  # fmt: skip
+# A process that starts finds its weights untrained or trained. One that resumes has either loaded the model under the
+# name of its training checkpoint, or has loaded another model whose weights that checkpoint has replaced.
+WeightsOrigin = Literal["unknown", "untrained", "trained", "checkpoint", "replaced"]
 HalfDtype = Literal["bfloat16", "float16"]
 CHECKPOINT_TRAIT = "the checkpoint"
 WEIGHTS_TRAIT = "the digest of the checkpoint's files"

@@ -8,7 +8,7 @@ from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.recipe_batch import RecipePosition
 from hf_diloco.protocol.schedule import StepSpec, TrainingSpec
-from hf_diloco.protocol.traits import FrozenTensor, Trait
+from hf_diloco.protocol.traits import FrozenTensor, Trait, WeightsOrigin
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,6 +23,7 @@ class StoredHello:
     constants_digest: str
     frozen: tuple[FrozenTensor, ...] | None = None
     weights_digest: str = ""
+    weights_origin: WeightsOrigin = "unknown"
     traits: tuple[Trait, ...] = ()
     total_steps: int | None
     steps_from_epochs: bool = False

@@ -24,6 +24,7 @@ from hf_diloco.integrations.trainer.saving.best_checkpoint import BestCheckpoint
 from hf_diloco.integrations.trainer.stage import EvaluationStage
 from hf_diloco.launcher.outcome import RunResult, caveats, cleanup_advice, progress_lines
 from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.protocol.messages import BestModel
 from hf_diloco.storage.catalog.scores import Scores
 from hf_diloco.storage.run_directory import RunDirectory
@@ -383,15 +384,14 @@ def test_last_model_can_be_the_best_until_a_rollback_undoes_it(run):
     assert {one.value for one in (*scores.recent, *scores.entries)} == {0.1, 0.2}
 
 
-def test_summary_repeats_a_difference_that_was_only_reported(run):
+def test_summary_repeats_a_difference_that_was_only_reported(run, monkeypatch):
     crash_both(run(), [])
     second = run()
     trainer = selecting(second, [])
-    trainer.model.config.name_or_path = "elsewhere"
-    torch.nn.init.normal_(next(trainer.model.parameters()))
-    with pytest.warns(UserWarning, match="Its checkpoint is 'elsewhere'"):
+    monkeypatch.setattr(ModelParameters, "precision", "float16")
+    with pytest.warns(UserWarning, match="the dtype of the trained weights is float16"):
         second.train(trainer)
-    assert "Its checkpoint is 'elsewhere' instead of none" in summary(second)
+    assert "the dtype of the trained weights is float16 instead of float32" in summary(second)
     assert "Learner restarts: 1" in summary(second)
 
 

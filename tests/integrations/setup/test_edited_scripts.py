@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 from trainers import adapter, make_model
 from transformers import LlamaForCausalLM, LlamaForSequenceClassification, PreTrainedTokenizerFast, TrainerCallback
 
-from hf_diloco.errors import LearnerRefusedError
+from hf_diloco.errors import DiLoCoWarning, LearnerRefusedError
 from hf_diloco.integrations.runner import find_target
 from hf_diloco.learner.description import JoiningScript, has_own_data
 from hf_diloco.processes.own_arguments import expand_arguments
@@ -157,6 +157,49 @@ def test_edited_base_model_whose_files_cannot_be_compared(run, tmp_path):
     crash(other, script(other, "right"))
     assert_refused(other, script(other, "wrong"), "another --run-dir.*under the same name")
     finish(other, script(other, "right"))
+
+
+def test_run_from_scratch_refuses_a_trained_model_but_not_another_copy_of_its_configuration(run):
+    def script(learner_id, name):
+        model = make_model(learner_id)
+        model.config.name_or_path = name
+        if name == "trained":
+            torch.nn.init.normal_(model.model.norm.weight)
+        return run.trainer(0, model=model)
+
+    run = run()
+    crash(run, script(0, "config"))
+    assert_refused(run, script(1, "trained"), "'trained' instead of 'config'.*another --run-dir")
+    finish(run, script(1, "copy of config"))
+
+
+@pytest.mark.parametrize("loads_checkpoint", [False, True])
+def test_other_base_model_in_a_run_from_a_checkpoint(run, tmp_path, loads_checkpoint):
+    for seed, name in enumerate(["wrong", "right"]):
+        make_model(seed).save_pretrained(tmp_path / name)
+
+    def script(run, path, **arguments):
+        return run.trainer(0, model=LlamaForCausalLM.from_pretrained(tmp_path / path), max_steps=8, **arguments)
+
+    lost, second = run("lost"), run("second")
+    finish(lost, earlier := script(lost, "right", save_strategy="steps", save_steps=2))
+    checkpoint = f"{earlier.args.output_dir}/checkpoint-2"
+    crash(second, script(second, checkpoint if loads_checkpoint else "right"), resume_from_checkpoint=checkpoint)
+    if not loads_checkpoint:
+        assert_refused(second, script(second, "wrong"), "another --run-dir")
+    finish(second, script(second, "right"))
+
+
+def test_other_curve_with_another_batch(run):
+    def script(batch_size, power):
+        schedule = {"lr_scheduler_type": "polynomial", "lr_scheduler_kwargs": {"power": power}}
+        return learner(run, 0, table(32), per_device_train_batch_size=batch_size, **schedule)
+
+    run = run()
+    crash(run, script(4, 1))
+    assert_refused(run, script(8, 2), "power is 2, but the run's is 1. Use the run's")
+    with pytest.warns(DiLoCoWarning, match="has a batch of 8"):
+        finish(run, script(8, 1))
 
 
 def test_copy_of_a_checkpoint_is_recognized_in_another_form(tmp_path):

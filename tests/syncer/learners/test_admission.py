@@ -151,7 +151,7 @@ def test_warm_up_that_follows_from_the_number_of_steps_is_accepted(rule):
 
 def test_warm_up_is_only_reported_if_the_run_has_not_stored_the_steps_of_its_script():
     first = hello(1000, 2)
-    first = replace(first, training=first.training._replace(num_steps=0))
+    first = replace(first, training=first.training._replace(num_steps=0, scheduled_steps=0))
     admission = check(first, hello(30, 2, warmup=0))
     assert admission.rejection_reason is None
     assert "warm-up is 0 steps, but the run's is 100 steps" in admission.warnings[0]
@@ -175,10 +175,47 @@ def test_schedules_are_compared_by_their_values(kind, first, second, says):
     admission = check(learner(1000, first), learner(334, first))
     assert (admission.rejection_reason, admission.warnings) == (None, ())
     assert says in check(learner(1000, first), learner(1000, second)).rejection_reason
+    assert "Use the run's" in check(learner(1000, first), learner(334, second)).rejection_reason
     if "num_decay_steps" in first:
         assert says in check(learner(1000, first), learner(334, second)).rejection_reason
         same_share = check(learner(1000, first), learner(334, {"num_decay_steps": 30}))
         assert (same_share.rejection_reason, same_share.warnings) == (None, ())
+
+
+def scheduled(kind, steps, scheduled_steps=None, warmup=10, *, counts_batches=False, **options):
+    optimizer = torch.optim.AdamW([torch.ones(1)])
+    scheduler = get_scheduler(kind, optimizer, warmup, scheduled_steps or steps, options)
+    training = describe_training(optimizer, scheduler, steps, counts_batches=counts_batches)
+    return replace(hello(steps, 2), training=training)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "says"),
+    [
+        (scheduled("inverse_sqrt", 1000), scheduled("inverse_sqrt", 200), None),
+        (scheduled("inverse_sqrt", 1000), scheduled("inverse_sqrt", 200, warmup=5), None),
+        (scheduled("inverse_sqrt", 1000), scheduled("inverse_sqrt", 200, timescale=99), "timescale is 99"),
+        (scheduled("cosine", 1000), scheduled("cosine_with_min_lr", 200, min_lr_rate=0.1), "min_lr_rate is 0.1"),
+        (scheduled("linear", 1000), scheduled("linear", 100, 76), None),
+        (scheduled("linear", 1000), scheduled("linear", 100, 74), "spans 74 of its 100 steps"),
+        (scheduled("linear", 1000), scheduled("linear", 500, 1000), "spans 1000 of its 500 steps"),
+    ],
+)
+def test_curve_may_differ_only_through_the_number_of_steps(first, second, says):
+    admission = check(first, second)
+    assert admission.warnings == ()
+    assert admission.rejection_reason is None if says is None else says in admission.rejection_reason
+    assert check(first, second, awaits_stage=True).rejection_reason is None
+
+
+@pytest.mark.parametrize(
+    ("options", "says"), [({}, None), ({"warmup": 20}, None), ({"warmup": 40}, "warm-up"), ({"power": 2}, "power")]
+)
+def test_schedules_of_loops_whose_steps_count_batches_are_compared(options, says):
+    first = scheduled("polynomial", 400, 100, counts_batches=True)
+    admission = check(first, scheduled("polynomial", 800, 200, counts_batches=True, **options))
+    assert admission.warnings == ()
+    assert admission.rejection_reason is None if says is None else says in admission.rejection_reason
 
 
 def test_length_keeps_its_unit():

@@ -443,9 +443,10 @@ def test_declaration_must_be_a_boolean(monkeypatch):
         is_declared("HF_DILOCO_SAME_DATA")
 
 
-def loading(name, files, digest="other"):
+def loading(name, files, digest="other", origin="trained"):
     traits = [Trait("loading", CHECKPOINT_TRAIT, name), Trait("loading", WEIGHTS_TRAIT, files)]
-    return replace(HELLO, traits=tuple(trait for trait in traits if trait.value), weights_digest=digest)
+    known = tuple(trait for trait in traits if trait.value)
+    return replace(HELLO, traits=known, weights_digest=digest, weights_origin=origin)
 
 
 @pytest.mark.parametrize(
@@ -455,7 +456,7 @@ def loading(name, files, digest="other"):
         (loading("", "none"), "refused"),
         (loading("base", "b"), "refused"),
         (loading("base", ""), "accepted"),
-        (loading("instruct", ""), "reported"),
+        (loading("instruct", ""), "refused"),
         (loading("copy", "", "first"), "accepted"),
         (loading("copy", "a"), "accepted"),
         (loading("base", "a"), "accepted"),
@@ -468,6 +469,27 @@ def test_another_checkpoint_of_the_same_shape_is_refused(hello, result):
     refusal = run.join(1, hello, awaits_stage=True)
     assert ("refused" if refusal else "reported" if run.warnings else "accepted") == result
     assert all("base" in text and "another --run-dir" in text for text in [refusal, *run.warnings] if text)
+
+
+@pytest.mark.parametrize(
+    ("origin", "files", "hello", "is_refused"),
+    [
+        ("untrained", "", loading("other config", "", origin="untrained"), False),
+        ("untrained", "", loading("other config", "", origin="unknown"), False),
+        ("untrained", "", loading("instruct", ""), True),
+        ("trained", "", loading("other config", "", origin="untrained"), True),
+        ("replaced", "a", loading("copy", "a"), False),
+        ("replaced", "a", loading("base", "b"), True),
+        ("replaced", "", loading("base", ""), False),
+        ("replaced", "", loading("instruct", ""), True),
+        ("replaced", "", loading("other config", "", origin="untrained"), False),
+        ("checkpoint", "a", loading("before the checkpoint", "b"), False),
+    ],
+)
+def test_other_model_in_a_run_from_scratch_or_from_a_checkpoint(origin, files, hello, is_refused):
+    resumed_at = 5 if origin in ("replaced", "checkpoint") else 0
+    run = Run(replace(loading("base", files, "first", origin), resumed_at=resumed_at))
+    assert ("another --run-dir" in (run.join(1, hello) or ""), run.warnings) == (is_refused, [])
 
 
 def test_files_of_a_stream_change_only_while_no_other_learner_reads_it():

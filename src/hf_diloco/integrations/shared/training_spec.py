@@ -1,9 +1,11 @@
 """Describes a script's optimizer and scheduler, so that the syncer can compare them with those of the run."""
 
+import inspect
 import re
 from collections.abc import Iterable
 from typing import Any
 
+from hf_diloco.core.scalars import plain
 from hf_diloco.integrations.shared.schedules import declared_steps, num_steps, unwrap
 from hf_diloco.learner.optimizer.joint import members_of
 from hf_diloco.learner.optimizer.weight_decay import is_decay_scalable, uses_muon
@@ -35,6 +37,8 @@ def describe_training(
     first_step = last_step - decay_steps if decay_steps else warmup_steps
     own_steps = declared_steps(scheduler, "num_training_steps") / steps_per_update
     is_end_unknown = counts_batches and 0 < own_steps < (1 - LENGTH_TOLERANCE) * last_step
+    if decay_steps:
+        own_steps = warmup_steps + declared_steps(scheduler, "num_stable_steps") / steps_per_update + decay_steps
     return TrainingSpec(
         # Machines may use fused, offloaded or 8-bit implementations.
         optimizer=_with_betas(" and ".join("Adam" if "Adam" in name else name for name in names), defaults),
@@ -50,7 +54,24 @@ def describe_training(
         uses_muon=uses_muon(optimizer),
         script_rate=float(defaults.get("lr") or 0.0),
         num_steps=last_step,
+        scheduled_steps=round(own_steps) or (0 if counts_batches else last_step),
+        options=_options(scheduler),
     )
+
+
+def _options(scheduler: Any) -> tuple[tuple[str, str], ...] | None:
+    """Return the arguments that shape a schedule of Transformers, whatever its length and its peak rate are."""
+    if _scheduler_name(scheduler) == type(scheduler).__name__:
+        return None
+    _, *parameters = inspect.signature(scheduler.lr_lambdas[0]).parameters.values()
+    values = {parameter.name: plain(parameter.default) for parameter in parameters}
+    if "timescale" in values and values["timescale"] == values.get("num_warmup_steps"):
+        values["timescale"] = "its warm-up"
+    options = []
+    for name, value in values.items():
+        if isinstance(value, int | float | str) and not name.endswith("_steps") and name != "lr_init":
+            options.append((name, value if isinstance(value, str) else f"{value:g}"))
+    return tuple(options)
 
 
 def _curve(scheduler: Any, first: float, last: int) -> tuple[float, ...]:

@@ -11,7 +11,7 @@ from hf_diloco.protocol.messages.versions import Rounding, Version
 from hf_diloco.protocol.recipe_batch import RecipePosition
 from hf_diloco.protocol.saved_work import SavedWork, Work
 from hf_diloco.protocol.schedule import Schedule, StepSpec, TrainingSpec
-from hf_diloco.protocol.traits import FrozenTensor, Trait
+from hf_diloco.protocol.traits import FrozenTensor, Trait, WeightsOrigin
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,6 +48,7 @@ class Hello:
     roundings: tuple[Rounding | None, ...] = ()  # How each version in `held` was compressed. None means exact.
     download_seconds_per_byte: float | None = None  # The learner measured this on its previous connection.
     weights_digest: str = ""  # Learners that loaded the same weights send the same digest. It is empty if unknown.
+    weights_origin: WeightsOrigin = "unknown"
     has_base_files: bool = False  # Its weights may come from safetensors files that the syncer can get itself.
     saved_work: SavedWork | None = None  # It offers the work of its checkpoint until it has global parameters.
     training: TrainingSpec | None = None  # This is `None` if the optimizer is unknown.

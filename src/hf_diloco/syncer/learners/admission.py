@@ -54,7 +54,6 @@ RESULTS: dict[Kind, Result] = {
     "attention": Result.HARMLESS,
     "loading": Result.HARMLESS,  # The dtype, the path and the quantization matter only through the weights.
     "precision": Result.REPORTED,  # The dtype of the trained weights, which FSDP2 and DeepSpeed may raise.
-    "unverified checkpoint": Result.REPORTED,  # It has another name, in a run from scratch or from a checkpoint.
     "configuration": Result.NEW_STAGE,  # such as the RoPE settings
     "tokenizer": Result.NEW_STAGE,  # The chat template, or extra tokens.
     "dropout": Result.NEW_STAGE,  # of an adapter
@@ -67,7 +66,7 @@ RESULTS: dict[Kind, Result] = {
     "pre-trained weights": Result.REFUSED,
     # The optimizer
     "restored rate": Result.REPORTED,  # A checkpoint has set the rate or the weight decay, and a factor corrects it.
-    "schedule of another length": Result.REPORTED,  # Its number of steps may explain why its curve differs.
+    "schedule of unknown length": Result.REPORTED,  # Its number of steps may explain why its warm-up or curve differs.
     "schedule": Result.NEW_STAGE,
     "rate": Result.REFUSED,  # or the weight decay. Checkpoints restore both, so a stage cannot change them.
     "optimizer": Result.REFUSED,
@@ -115,7 +114,7 @@ def check_learner(run: JoinedRun, learner_id: int, hello: Hello) -> Admission:
     found: dict[Result, list[str]] = {result: [] for result in Result}
     for difference in _differences(run, learner_id, hello, declaration.rejection_reason):
         result = RESULTS[difference.kind]
-        is_stage_setting = result is Result.NEW_STAGE or difference.kind == "schedule of another length"
+        is_stage_setting = result is Result.NEW_STAGE or difference.kind == "schedule of unknown length"
         if begins_stage and is_stage_setting:
             logger.info("[syncer] Learner %d begins a stage with another %s.", learner_id, difference.kind)
         else:

@@ -4,8 +4,8 @@ from typing import Literal, NamedTuple
 
 from hf_diloco.protocol.traits import TraitKind
 
-ModelKind = Literal["layout", "frozen weights", "pre-trained weights", "unverified checkpoint", "renamed"]
-TrainingKind = Literal["optimizer", "rate", "restored rate", "schedule", "schedule of another length"]
+ModelKind = Literal["layout", "frozen weights", "pre-trained weights", "renamed"]
+TrainingKind = Literal["optimizer", "rate", "restored rate", "schedule", "schedule of unknown length"]
 DataKind = Literal["positions", "dataset", "declared dataset", "undivided data", "partition"]
 Kind = Literal["version", "length"] | TraitKind | ModelKind | TrainingKind | DataKind
 

@@ -72,9 +72,11 @@ def _other_checkpoint(
     """Yield a difference if a new process has loaded another model, whose weights the run's would replace.
 
     Machines store one model under different paths, and new layers are random, so the files have to differ too. If
-    they cannot be compared, as with ``cache_dir=`` or a ``.bin`` file, the name of a pre-trained model decides.
+    they cannot be compared, as with ``cache_dir=`` or a ``.bin`` file, the name of a trained model decides.
     """
     first = run_spec.hello
+    if first.resumed_at and first.weights_origin != "replaced":
+        return  # The run knows only its training checkpoint, which other machines lack, and not the model before it.
     own, shared = _loading(hello.traits), _loading(first.traits)
     own_files, shared_files = own.get(WEIGHTS_TRAIT), shared.get(WEIGHTS_TRAIT)
     if hello.weights_digest and hello.weights_digest == first.weights_digest:
@@ -82,13 +84,14 @@ def _other_checkpoint(
     if own_files and (own_files == shared_files or (exported and own_files == stored_digest(str(exported)))):
         return
     own_name, shared_name = own.get(CHECKPOINT_TRAIT, "none"), shared.get(CHECKPOINT_TRAIT, "none")
-    is_verified = own_files and shared_files and not first.resumed_at
-    if is_verified or own_name != shared_name:
+    is_verified = own_files and shared_files
+    # A configuration also has a name, but random weights are as good as any others.
+    is_trained = "trained" in (hello.weights_origin, first.weights_origin) or (is_pretrained and not first.resumed_at)
+    if is_verified or (is_trained and own_name != shared_name):
         other = "with other weights than the run began with" if own_name == shared_name else f"instead of {shared_name}"
-        is_other_model = is_verified or (is_pretrained and not first.resumed_at)
         how = "" if is_verified else " under the same name, because their files cannot be compared"
         yield Difference(
-            "pre-trained weights" if is_other_model else "unverified checkpoint",
+            "pre-trained weights",
             f"Its checkpoint is {own_name} {other}, but the run's weights replace those that a learner loads. To train "
             f"another model, start a new run with another --run-dir. Otherwise, load the run's{how}.",
         )

@@ -13,6 +13,7 @@ from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.learners.difference import Difference
 
 _CURVE_TOLERANCE = 0.02  # of the peak rate
+_SPAN_TOLERANCE = 0.25  # Scripts round the steps of each epoch in their own ways, and an epoch may have few.
 _NEW_RUN = "start a new run with another --run-dir"
 
 
@@ -87,9 +88,7 @@ def _restored(name: str, own: tuple[float, ...], shared: tuple[float, ...], fact
 
 def _shape_differences(own: TrainingSpec, shared: TrainingSpec) -> Iterator[Difference]:
     """Compare two schedules of the same kind by their values, which their options change."""
-    has_same_length = own.num_steps == shared.num_steps
-    # Without a curve, the number of steps may count batches.
-    are_lengths_known = bool(own.num_steps and shared.num_steps and own.curve and shared.curve)
+    has_same_length, length_ratio = own.num_steps == shared.num_steps, _length_ratio(own, shared)
     phases = {}
     if not _has_same_warmup(own, shared):
         phases["warm-up"] = own.warmup_steps, shared.warmup_steps
@@ -97,22 +96,57 @@ def _shape_differences(own: TrainingSpec, shared: TrainingSpec) -> Iterator[Diff
         phases["final decay"] = own.decay_steps, shared.decay_steps
     for name, (own_steps, shared_steps) in phases.items():
         clause = _clause(name, f"{own_steps} steps", f"{shared_steps} steps")
-        if has_same_length or not are_lengths_known:
+        if has_same_length or length_ratio is None:
             yield _other_shape(clause, is_certain=has_same_length)
-        elif not _follows_length(own_steps, shared_steps, own.num_steps / shared.num_steps):
+        elif not _follows_length(own_steps, shared_steps, length_ratio):
             yield _other_shape(clause, is_certain=True)
-    if any(abs(one - other) > _CURVE_TOLERANCE for one, other in zip(own.curve, shared.curve, strict=False)):
-        own_values, shared_values = (", ".join(f"{value:.0%}" for value in spec.curve) for spec in (own, shared))
-        # A schedule such as inverse_sqrt falls further in more steps.
-        clause = _clause("learning rate schedule", f"{own_values} of the peak", shared_values)
+    yield from _curve_differences(own, shared)
+
+
+def _curve_differences(own: TrainingSpec, shared: TrainingSpec) -> Iterator[Difference]:
+    """Compare the values of two schedules. Another length can explain them, since inverse_sqrt then falls further."""
+    if not (own.curve and shared.curve):
+        yield from _option_differences(own, shared)
+        return
+    if all(abs(one - other) <= _CURVE_TOLERANCE for one, other in zip(own.curve, shared.curve, strict=False)):
+        return
+    own_values, shared_values = (", ".join(f"{value:.0%}" for value in spec.curve) for spec in (own, shared))
+    clause = _clause("learning rate schedule", f"{own_values} of the peak", shared_values)
+    has_same_length = own.num_steps == shared.num_steps
+    if has_same_length or shared.options is None:
         yield _other_shape(clause, is_certain=has_same_length)
+        return
+    yield from _option_differences(own, shared)
+    own_span, shared_span = own.scheduled_steps / own.num_steps, shared.scheduled_steps / shared.num_steps
+    if own_span and shared_span and not math.isclose(own_span, shared_span, rel_tol=_SPAN_TOLERANCE):
+        yield Difference(
+            "schedule",
+            f"Its learning rate schedule spans {own.scheduled_steps} of its {own.num_steps} steps, but the run's spans "
+            f"{shared.scheduled_steps} of {shared.num_steps}. Compute the schedule's length from the script's steps, "
+            "or use the run's batch size.",
+        )
+
+
+def _option_differences(own: TrainingSpec, shared: TrainingSpec) -> Iterator[Difference]:
+    shared_options = dict(shared.options or ())
+    for name, value in own.options or ():
+        if shared_options.get(name, value) != value:
+            clause = _clause(f"learning rate schedule's {name}", value, shared_options[name])
+            yield _other_shape(clause, is_certain=True)
+
+
+def _length_ratio(own: TrainingSpec, shared: TrainingSpec) -> float | None:
+    """Return the learner's steps for each of the run's, if both are known. Without a curve, they may count batches."""
+    if own.num_steps and shared.num_steps and own.curve and shared.curve:
+        return own.num_steps / shared.num_steps
+    return own.scheduled_steps / shared.scheduled_steps if own.scheduled_steps and shared.scheduled_steps else None
 
 
 def _other_shape(clause: str, *, is_certain: bool) -> Difference:
     if is_certain:
         return Difference("schedule", f"{clause} Use the run's.")
     remedy = "It keeps its own. Unless its number of steps explains that, restart it with the run's."
-    return Difference("schedule of another length", f"{clause} {remedy}")
+    return Difference("schedule of unknown length", f"{clause} {remedy}")
 
 
 def _follows_length(own_steps: int, shared_steps: int, length_ratio: float) -> bool:
