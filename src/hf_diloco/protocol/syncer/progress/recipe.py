@@ -16,6 +16,8 @@ from hf_diloco.protocol.syncer.progress.throughput import CombinedWork
 _SPEED_TOLERANCE = 0.2
 # G changes by at most this factor per step, which is about as fast as a learner that joins warms up.
 _MAX_CHANGE_PER_STEP = 1.07
+# After this many equal steps, a moving average no longer depends on the earlier ones.
+_MAX_AVERAGED_STEPS = 256
 
 
 @dataclass
@@ -144,7 +146,7 @@ class Recipe:
         learner = self._learners[learner_id]
         num_new = num_steps - learner.num_steps if learner.num_steps else min(num_steps, 2)
         learner.num_steps = num_steps
-        for _ in range(num_new):
+        for _ in range(min(num_new, _MAX_AVERAGED_STEPS)):
             learner.share_timer.begin(0.0)
             learner.share_timer.step(learner.held_share)
 
