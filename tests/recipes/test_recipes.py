@@ -34,6 +34,7 @@ SEEDS = {
     "a loop that accumulates by hand reads the recipe's step": 2401,
     "a machine has another token budget": 2643,
     "a loop without accumulation has steps to spare": 9,
+    "a small loop that accumulates by hand reports first, and the batch is stated": 246,
 }
 NUM_REMEDY_CASES = 25
 

@@ -268,10 +268,10 @@ class SyncerConfig:
     )
     recipe_batch_size: int | None = setting(
         None,
-        "The examples in one optimizer step of the recipe, over all its devices and accumulated batches. If a loop "
-        "accumulates by its own count, the size is multiplied by that count, unless it equals the loop's whole step. "
-        "On a resume, it applies to the remaining steps. Default: recipe_learners times the step of the first learner "
-        "to connect, unless that one fails first.",
+        "The examples in one optimizer step of the recipe, over all its devices and accumulated batches, including "
+        "those that a loop accumulates by its own count. On a resume, it applies to the remaining steps. Default: the "
+        "batch of the learner's checkpoint that a new run continues, or else recipe_learners times the step of the "
+        "first learner to connect, unless that one fails first.",
     )
     _origin: InitVar[_Origin | None] = None
 

@@ -51,9 +51,13 @@ def test_new_run_continues_a_checkpoint_at_the_step_of_its_recipe(run):
     assert second.recorder.first_rate == first.recorder.rates[3]
 
     other = run("other", recipe_learners=1)
-    with pytest.warns(DiLoCoWarning, match="a checkpoint whose recipe had a batch of 8 examples"):
+    with pytest.warns(DiLoCoWarning, match="batch is 8, from the checkpoint.*--recipe-batch-size 4"):
         other.train(third := learner(other, 0, table(200), max_steps=6), resume_from_checkpoint=checkpoint)
-    assert len(batches(third)) == 4
+    assert batches(third) == batches(second)
+
+    stated = run("stated", recipe_learners=1, recipe_batch_size=4)
+    stated.train(fourth := learner(stated, 0, table(200), max_steps=6), resume_from_checkpoint=checkpoint)
+    assert len(batches(fourth)) == 4
 
 
 def test_branch_names_the_step_of_the_recipe_and_continues_from_it_with_a_stated_batch(run, tmp_path, capsys):

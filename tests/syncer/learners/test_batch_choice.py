@@ -3,17 +3,20 @@
 import math
 import re
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 from tools.simulate.test_virtual_run import Counting
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol.data_records import DataSpec
-from hf_diloco.protocol.messages import Notice
+from hf_diloco.protocol.messages import Notice, Progress
+from hf_diloco.protocol.recipe_batch import RecipeBatch, RecipePosition
 from hf_diloco.protocol.schedule import StepSpec
 from hf_diloco.storage.saved_run import History, latest_run
 from hf_diloco.syncer.history.recipe_position import stored_recipe_step
 from hf_diloco.syncer.learners.batch_choice import BatchChoice
+from hf_diloco.tools.simulate import virtual_run
 from hf_diloco.tools.simulate.virtual_network import Speed
 from hf_diloco.tools.simulate.virtual_run import VirtualRun
 
@@ -25,13 +28,17 @@ NUM_STEPS = 40
 class Run(VirtualRun):
     """A run whose learners have the given steps, and connect in that order. An example takes an eighth of a second."""
 
-    def __init__(self, *steps, data=None, **settings):
+    def __init__(self, *steps, data=None, saved=None, **settings):
         self.steps, self.lines, self.notices = list(steps), [], []
         config = SyncerConfig(total_steps=NUM_STEPS, num_fragments=1, sync_every=8, **settings)
         speeds = [Speed(step_seconds=(step.num_examples or 8) / 8, link_seconds=0.001) for step in steps]
         starts = [0.1 * index for index in range(len(steps))]
         models = [Counting() for _ in steps]
-        super().__init__(config, models, speeds, self._keep_line, data=data, shares_steps=True, start_seconds=starts)
+        first = replace(virtual_run._hello(config, models, data), step=steps[0], recipe_position=saved)
+        with mock.patch.object(virtual_run, "_hello", return_value=first):
+            super().__init__(
+                config, models, speeds, self._keep_line, data=data, shares_steps=True, start_seconds=starts
+            )
 
     def _keep_line(self, kind, **fields):
         self.lines.append({"kind": kind, **fields})
@@ -68,6 +75,7 @@ def test_first_learner_sets_the_batch_and_the_other_is_told_the_length(first, se
         f"was tuned for {second}, start or resume the run with --recipe-batch-size {second}."
     )
     assert run.notices == [([1], text)]
+    assert run.syncer.shared_progress.setting_warnings == [text]
 
 
 def test_stated_batch_holds_although_a_small_learner_connects_first():
@@ -124,13 +132,44 @@ def test_first_checkpoint_and_the_tape_hold_the_position_after_the_shares_have_c
     assert stored_recipe_step(saved, history) == pytest.approx(8 + 20, abs=1)
 
 
-@pytest.mark.parametrize(("stated", "size"), [(None, 8), (8, 8), (2, 8), (4, 16), (16, 64)])
+@pytest.mark.parametrize(("stated", "size"), [(None, 8), (8, 8), (4, 4), (16, 16)])
 def test_batch_includes_what_a_loop_accumulates_by_its_own_count(stated, size):
     run = Run(step(2, num_by_hand=4), recipe_batch_size=stated)
     run.finish()
     assert run.syncer.run_spec.recipe.size == size
     assert run.processes[0].state.counters.steps == NUM_STEPS * size // 8
     assert len(run.notices) == (size != 8)
+
+
+@pytest.mark.parametrize("sizes", [(2, 4), (4, 2)])
+def test_stated_batch_does_not_depend_on_which_loop_shows_its_step_first(sizes):
+    run = Run(*(step(size, num_by_hand=4) for size in sizes), recipe_batch_size=16)
+    assert 4 * run.finish() == pytest.approx(NUM_STEPS * 16, abs=8 + 16)
+    assert run.syncer.run_spec.recipe.size == 16
+    assert [learner_ids for learner_ids, _ in run.notices] == [[sizes.index(2)]]
+
+
+@pytest.mark.parametrize(
+    ("saved", "first", "settings", "size"),
+    [
+        (RecipePosition(10, 8), step(2), {}, 8),
+        (RecipePosition(10, 8), step(16), {}, 8),
+        (RecipePosition(10, 8), step(2), {"recipe_batch_size": 2}, 2),
+        (RecipePosition(10, 0), step(2), {}, 2),
+        (RecipePosition(10, 8, 2), step(4, num_by_hand=2), {}, 8),
+        (RecipePosition(10, 8, 2), step(8, num_by_hand=2), {}, 8),
+        (RecipePosition(10, 8), step(2, num_by_hand=2), {}, 8),
+        (RecipePosition(10, 4), step(4, num_by_hand=2), {}, 8),
+    ],
+    ids=["smaller", "larger", "stated", "unknown", "same loop", "larger loop", "smaller loop", "count was not seen"],
+)
+def test_new_run_keeps_the_batch_of_the_checkpoint_that_it_continues(saved, first, settings, size):
+    run = Run(first, saved=saved, **settings)
+    run.finish()
+    own_size = first.num_examples * first.num_by_hand
+    assert run.syncer.run_spec.recipe.size == size
+    assert run.processes[0].state.counters.steps == (NUM_STEPS - 10) * size // own_size
+    assert ["from the checkpoint" in text for _, text in run.notices] == [True] * (own_size != size)
 
 
 @pytest.mark.parametrize(("stored", "declared", "size"), [(2, 2, 8), (4, 2, 16), (8, 2, 8)])
@@ -156,13 +195,24 @@ def test_restart_with_more_accumulation_grows_the_batch_unless_the_recipe_varies
     assert (run.syncer.shared_progress.recipe.growth == 1, run.notices == []) == (count_varies, count_varies)
 
 
-def test_resume_with_the_same_stated_size_keeps_the_multiplied_batch():
-    run = Run(step(2, num_by_hand=4), recipe_batch_size=2)
+@pytest.mark.parametrize("stated", [8, 2], ids=["whole", "multiplied by an earlier release"])
+def test_resume_with_the_same_stated_size_keeps_the_batch(stated):
+    run = Run(step(2, num_by_hand=4), recipe_batch_size=stated)
     run.run(until=3)
     syncer = run.syncer
+    if stated == 2:
+        syncer.run_spec.recipe = RecipeBatch(2).accumulated(4)
     before = syncer.run_spec.recipe
     BatchChoice(syncer.run_spec, syncer.shared_progress.recipe, syncer.ledger, syncer._tape, print)
     assert (syncer.run_spec.recipe, before.size) == (before, 8)
+
+
+def test_report_of_any_number_of_steps_does_not_block_the_syncer():
+    run = Run(step(8))
+    run.run(until=3.5)
+    progress = run.syncer.shared_progress
+    progress.review(0, Progress(global_step=3, steps=2**61, tokens=0, step_seconds=1.0))
+    assert progress.recipe.step_time_factor(0) == 1
 
 
 @pytest.mark.parametrize(

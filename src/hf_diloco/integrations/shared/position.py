@@ -2,8 +2,8 @@
 
 A checkpoint's position is a JSON object. A learner's checkpoint has ``global_step``, ``run_key``, the ``from_step`` at
 which it first joined and, if the data is distributed, ``position`` and ``bookmark``. A run with known steps adds
-``recipe_step`` and ``recipe_batch_size``. One from plain training has ``global_step``, and either ``epochs_done`` or
-``num_ranks``. ``work`` is described in ``learner.work_record``.
+``recipe_step``, ``recipe_batch_size`` and ``examples_per_count``. One from plain training has ``global_step``, and
+either ``epochs_done`` or ``num_ranks``. ``work`` is described in ``learner.work_record``.
 
 A learner that has already loaded an undone checkpoint clears its optimizer's state, if the optimizer is from
 `torch.optim`.
@@ -52,20 +52,23 @@ def _recipe_entries(member: Membership) -> dict[str, Any]:
         member.position.share if member.position.is_by_epochs and schedule.num_datasets <= 1 else schedule.progress
     )
     step = round(min(progress, 1) * schedule.recipe_steps, 6)
-    return {"recipe_step": step, "recipe_batch_size": int(schedule.recipe_batch)}
+    size = int(schedule.recipe_batch) if member.division.step.num_examples else 0
+    return {"recipe_step": step, "recipe_batch_size": size, "examples_per_count": int(schedule.examples_per_count)}
 
 
 def take_recipe_position(saved: dict[str, Any]) -> RecipePosition | None:
     """Remove and return :func:`recipe_position`, so that a run whose steps are unknown saves no outdated one."""
     position = recipe_position(saved)
-    if position is not None:
-        del saved["recipe_step"], saved["recipe_batch_size"]
+    for name in ("recipe_step", "recipe_batch_size", "examples_per_count"):
+        saved.pop(name, None)
     return position
 
 
 def recipe_position(saved: Mapping[str, Any]) -> RecipePosition | None:
     """Return the recipe's step and batch in a checkpoint's position, if it has them."""
-    return RecipePosition(saved["recipe_step"], saved["recipe_batch_size"]) if "recipe_step" in saved else None
+    if "recipe_step" not in saved:
+        return None
+    return RecipePosition(saved["recipe_step"], saved["recipe_batch_size"], saved.get("examples_per_count", 1))
 
 
 def checkpoint_position(member: Membership) -> dict[str, Any]:

@@ -1,8 +1,9 @@
 """Chooses and stores the batch of a run's recipe, and tells the user about learners whose batch differs.
 
-Unless ``recipe_batch_size`` states it, the batch is that of the learner which connected first. It is settled when that
-learner has completed a step and knows its size. If the learner disconnects before, as after running out of memory, the
-next one takes its place. Choosing the first to complete a step instead would favor the one with the smallest batch.
+Unless ``recipe_batch_size`` states it, the batch is that of the checkpoint which the run continues, or else that of the
+learner which connected first. The latter is settled when that learner has completed a step and knows its size. If the
+learner disconnects before, as after running out of memory, the next one takes its place. Choosing the first to complete
+a step instead would favor the one with the smallest batch.
 """
 
 from collections.abc import Callable
@@ -27,6 +28,9 @@ class BatchChoice:
         ledger: The run's counts.
         tape: The event tape.
         warn: Shows a warning about a learner in both terminals.
+
+    Attributes:
+        disagreement: The last warning that the order of joining has chosen the present batch. The summary repeats it.
     """
 
     def __init__(
@@ -42,14 +46,25 @@ class BatchChoice:
         self._connected: dict[int, StepSpec] = {}
         self._have_stepped: set[int] = set()
         self._has_warned_of_growth = False
+        self.disagreement: str | None = None
+        self._set(self._initial_batch(run_spec))
+
+    def _initial_batch(self, run_spec: RunSpec) -> RecipeBatch:
+        batch, saved = self._batch, run_spec.hello.recipe_position
+        if saved is not None and saved.batch_size and batch.is_known and not batch.is_settled:
+            batch = RecipeBatch.continuing(saved)
         stated = run_spec.config.recipe_batch_size
-        # A stated size may have been multiplied by `_add_accumulation`.
-        is_unchanged = self._batch.learner_id is None and stated == self._batch.counted_size
-        self._set(self._batch.resized(stated, ledger.examples_merged) if stated and not is_unchanged else self._batch)
+        # A stored size may have been multiplied by `_add_accumulation`.
+        was_stated = self._batch.learner_id is None and stated == (batch.size if batch.is_whole else batch.counted_size)
+        return batch.resized(stated, self._ledger.examples_merged) if stated and not was_stated else batch
 
     @property
     def _batch(self) -> RecipeBatch:
         return self._run_spec.recipe
+
+    @property
+    def _is_from_checkpoint(self) -> bool:
+        return self._batch.learner_id is None and not self._run_spec.config.recipe_batch_size
 
     @property
     def _unit(self) -> str:
@@ -88,15 +103,16 @@ class BatchChoice:
         self._compare(learner_id)
 
     def _add_accumulation(self, own: RecipeBatch) -> None:
-        """Multiply a stated or stored batch that leaves out what a loop accumulates by its own count.
+        """Record what a loop accumulates by its own count, and multiply a stored batch that has left it out.
 
-        Users state the batch that a loop declares. Only a size that equals the loop's whole step is taken to include
-        the accumulation. The first learner that can tell decides.
+        The batch of a checkpoint has left it out only if it is the step that the loop declares.
         """
         batch = self._batch
         if batch.num_by_hand or not (batch.is_settled and batch.is_known and own.is_known):
             return
-        if batch.size == own.size:
+        if batch.is_whole or (self._is_from_checkpoint and batch.size != own.counted_size):
+            self._set(batch.including(own.num_by_hand, self._ledger.examples_merged))
+        elif batch.size == own.size:
             self._set(batch.accumulated(1))
         elif batch.learner_id is None or batch.size < own.size:
             self._set(batch.accumulated(own.num_by_hand))
@@ -131,13 +147,6 @@ class BatchChoice:
         if batch == self._batch:
             return
         self._set(batch)
-        saved = self._run_spec.hello.recipe_position
-        if batch.is_settled and saved is not None and saved.batch_size not in (batch.size, batch.counted_size):
-            self._warn(
-                first,
-                f"The run continues a checkpoint whose recipe had a batch of {saved.batch_size:,} {self._unit}, but "
-                f"{self._describe()} {_remedy(saved.batch_size, saved.batch_size // batch.examples_per_count)}",
-            )
         for learner_id in sorted(self._have_stepped):
             self._compare(learner_id)
 
@@ -146,7 +155,8 @@ class BatchChoice:
         self._tape.record(events.RecipeChosen(batch=batch))
         self._run_spec.recipe = batch
         self._recipe.set_batch(batch)
-        if batch.counted_size != previous.counted_size:
+        if batch.size != previous.size and batch.counted_size != previous.counted_size:
+            self.disagreement = None
             for learner_id in sorted(self._have_stepped):
                 text = f"Learner {learner_id} began with a recipe's batch of {previous.size:,} {self._unit}, but now"
                 self._warn(learner_id, f"{text} {self._describe()}")
@@ -159,25 +169,28 @@ class BatchChoice:
         if self._recipe_learners > 1:
             text += f" on {self._recipe_learners} learners"
         text += f", but {self._describe()}"
-        self._warn(
-            learner_id, text if batch.learner_id is None else f"{text} {_remedy(own.size, round(own.counted_size))}"
-        )
+        if not self._run_spec.config.recipe_batch_size:
+            text += (
+                f" If the recipe was tuned for {own.size:,}, start or resume the run with --recipe-batch-size "
+                f"{own.size}."
+            )
+        if batch.learner_id is not None:
+            self.disagreement = text
+        self._warn(learner_id, text)
 
     def _describe(self) -> str:
         """Say which batch counts, and what that means for the length of the run."""
         batch, length = self._batch, self._run_spec.length
         origin = "--recipe-batch-size" if batch.learner_id is None else f"the script of learner {batch.learner_id}"
-        if batch.learner_id is None and batch.size != self._run_spec.config.recipe_batch_size:
+        if self._is_from_checkpoint:
+            origin = "the checkpoint that the run continues"
+        elif batch.learner_id is None and batch.size != self._run_spec.config.recipe_batch_size:
             origin += f" times the {batch.num_by_hand} batches that the loop accumulates by its own count"
         text = f"the recipe's batch is {batch.size:,}, from {origin}."
         if length.unit is not Unit.RECIPE_STEPS:
             return f"{text} That sets the size of the steps, and does not change the run's length of {length}."
         num_examples = round((length.amount - batch.first_step) * batch.size)
         return f"{text} The run therefore ends its {length} after about {num_examples:,} {self._unit}."
-
-
-def _remedy(size: int, declared_size: int) -> str:
-    return f"If the recipe was tuned for {size:,}, start or resume the run with --recipe-batch-size {declared_size}."
 
 
 def _smallest_step(step: StepSpec) -> float:

@@ -63,7 +63,7 @@ class SharedProgress:
         self._schedules = Schedules(config, rounds.members, self.recipe, rounds.damper)
         self.rate_limit = self._schedules.rate_limit
         self.measure = Measure(run_spec, rounds, ledger, data, self.recipe, time.monotonic())
-        self.setting_warnings: deque[str] = deque(maxlen=_MAX_SETTING_WARNINGS)  # The summary repeats these.
+        self._differences: deque[str] = deque(maxlen=_MAX_SETTING_WARNINGS)
         self._missed_stop = set(missed_stop)
         self._reviewed_at = -math.inf  # the last report of training
         self._had_ended = rounds.phase is not RunPhase.TRAINING  # under an earlier syncer
@@ -73,10 +73,15 @@ class SharedProgress:
         self._unscaled: dict[int, str] = {}  # the optimizers that cannot follow the batch, by learner
         self._warned: deque[tuple[str, str]] = deque(maxlen=_MAX_WARNINGS)  # with the process, which may reconnect
 
+    @property
+    def setting_warnings(self) -> list[str]:
+        """The warnings about the learners' settings that the summary repeats."""
+        return list(filter(None, (*self._differences, self._batch.disagreement)))
+
     def join(self, learner_id: int, hello: ms.Hello, admission: Admission, run_key: str) -> None:
         """Send an admitted learner its schedule, and tell both terminals how its settings differ from the run's."""
         now = time.monotonic()
-        self.setting_warnings += [text for text in admission.warnings if text not in self.setting_warnings]
+        self._differences += [text for text in admission.warnings if text not in self._differences]
         warnings = []
         first = self._run_spec.hello
         # A process that continues the first one's checkpoint has the same id, but has resumed at a later step.
