@@ -18,6 +18,7 @@ pytestmark = pytest.mark.fast
 def test_run_does_not_end_before_its_latest_checkpoint(checkpoint_step, last_step):
     config = SyncerConfig(total_tokens=104)
     run_spec = SimpleNamespace(config=config, length=Tokens(104), last_step=40, recipe=RecipeBatch(4))
+    run_spec.hello = SimpleNamespace(recipe_position=None)
     rounds = Rounds(run_spec.config, incarnation=1, now=0.0)
     rounds.outer_step = 31
     ledger = SimpleNamespace(accounts={}, tokens_merged=104, examples_merged=0)
