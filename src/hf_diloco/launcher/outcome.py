@@ -45,8 +45,7 @@ class RunResult:
         resumable: Whether the run is unfinished and has a checkpoint to resume from.
         local_saves: Paths to which the script saved a learner's local parameters instead of the global model.
         is_incomplete: Whether the run finished without some or all of a site's data, with outdated buffers, more
-            than 5 % short of its length after the loss of a learner, or without the files that its scripts
-            wrote on Ray's nodes.
+            than 5 % short of what its script trains alone, or without the files that its scripts wrote on Ray's nodes.
     """
 
     finished: bool

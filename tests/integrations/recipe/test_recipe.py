@@ -1,6 +1,7 @@
 """Tests for sharing a recipe with Trainer and with Accelerate loops."""
 
 from functools import partial
+from itertools import islice
 
 import pytest
 import torch
@@ -252,23 +253,49 @@ def test_loop_trains_until_its_last_step(run, accelerator, monkeypatch, capsys, 
     assert "takes all of its 14 steps" in capsys.readouterr().err
 
 
-def test_loop_that_runs_out_of_steps_says_what_is_missing(run, accelerator):  # noqa: F811
-    script = Script(accelerator(run(recipe_learners=2), length={"total_steps": 4}), constant)
+def train_to_the_end(run, script):
+    train_steps(script, 4, 1)
+    script.accelerator.end_training()
+    run.thread.join(DEADLINE_SECONDS)
+    status = run.directory.load_status()
+    return status.state, status.progress, is_incomplete(status)
+
+
+def test_run_whose_loop_runs_out_of_steps_is_incomplete_until_extended(run, accelerator):  # noqa: F811
+    first = run(recipe_learners=2)
+    script = Script(accelerator(first, length={"total_steps": 4}), constant)
     with pytest.warns(UserWarning, match="ran out of .* at 2 of the recipe's 4 steps.* To train the rest"):
-        train_steps(script, 4, 1)
+        assert train_to_the_end(first, script) == ("finished", pytest.approx(0.5), True)
+
+    second = run(may_extend=True, recipe_learners=2, finish_wait_seconds=0, link_timeout_seconds=0.1)
+    script = Script(accelerator(second, length={"total_steps": 4}), constant)
+    assert train_to_the_end(second, script) == ("finished", pytest.approx(1), False)
+
+
+def test_run_whose_block_ends_one_step_early_is_complete(run, accelerator):  # noqa: F811
+    run = run()
+    script = Script(accelerator(), constant)
+    objects = script.accelerator, script.model, script.optimizer, script.scheduler
+    settings = DiLoCoPlugin(syncer="explicit:1", learner_id=0, total_steps=4)
+    run.thread.start()
+    block = DiLoCo(*objects, dataloader=script.loader, plugin=settings, link=lambda: run.hub.connect(0))
+
+    def train():
+        with block:
+            for batch in islice(script.loader, 3):
+                script.train_on(batch)
+                block.step()
+
+    with pytest.warns(UserWarning, match="ran out of"):
+        train()
+    run.thread.join(DEADLINE_SECONDS)
+    status = run.directory.load_status()
+    assert (status.state, status.progress, is_incomplete(status)) == ("finished", pytest.approx(0.75), False)
 
 
 def test_run_that_a_lost_learner_cuts_short_is_incomplete_until_extended(run, accelerator, monkeypatch):  # noqa: F811
     monkeypatch.setattr("hf_diloco.protocol.syncer.waits.RETURN_SECONDS", 0)
     settings = {"recipe_learners": 2, "link_timeout_seconds": 0.1, "finish_wait_seconds": 0}
-
-    def train_to_the_end(part, script):
-        train_steps(script, 4, 1)
-        script.accelerator.end_training()
-        part.thread.join(DEADLINE_SECONDS)
-        status = part.directory.load_status()
-        return status.state, status.progress, is_incomplete(status)
-
     first = run(**settings)
     lost = Script(accelerator(first, learner_id=1, length={"total_steps": 4}), constant)
     next(iter(lost.loader))

@@ -149,10 +149,45 @@ def test_lost_reader_leaves_out_data_only_if_it_had_epochs_left(step, changes, e
         ({"outer_step": 79, "total_steps": 80, "progress": 0.99, "tokens_planned": 8000}, "absent", False),
     ],
 )
-def test_short_run_is_incomplete_only_if_it_has_lost_a_learner(changes, state, expected):
+def test_short_run_is_incomplete_if_it_has_lost_a_learner(changes, state, expected):
     status = status_of(**changes)
     status.learners[0].state, status.learners[1].state = "left", state
     assert is_incomplete(status) == expected
+
+
+RECIPE = {"recipe_steps": 80, "recipe_total_steps": 80}
+
+
+@pytest.mark.parametrize(
+    ("changes", "lost", "expected"),
+    [
+        (RECIPE | {"outer_step": 81, "progress": 0.94}, {}, True),
+        (RECIPE | {"outer_step": 81, "progress": 0.96}, {}, False),
+        (RECIPE | {"outer_step": 80, "progress": 0.94}, {}, False),
+        (RECIPE | {"outer_step": 81, "progress": 0.94, "stopped_early": True}, {}, False),
+        (RECIPE | {"outer_step": 81, "progress": 0.94}, {"overwritten": 300}, False),
+        (RECIPE | {"outer_step": 40, "progress": 0.94}, {"unknown": 220}, True),
+        (RECIPE | {"outer_step": 40, "progress": 0.94}, {"unknown": 200}, False),
+        (RECIPE | {"outer_step": 40, "progress": 0.96}, {"unknown": 220}, False),
+        ({"outer_step": 80, "total_steps": 80, "tokens_planned": 4220}, {"unknown": 220}, True),
+        ({"outer_step": 80, "total_steps": 80, "tokens_planned": 4200}, {"unknown": 220}, False),
+        ({"outer_step": 80, "total_steps": 80, "tokens_planned": 8000}, {"unknown": 200}, False),
+    ],
+)
+def test_short_run_is_incomplete_if_it_has_lost_work_or_run_out_of_steps(changes, lost, expected):
+    status = status_of(**changes)
+    row = status.learners[1]
+    row.tokens_lost_by_reason, row.tokens_lost = lost, sum(lost.values())
+    row.tokens_trained += row.tokens_lost
+    assert is_incomplete(status) == expected
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [({}, "(max_steps) or epochs, and then run `"), ({"total_tokens": 4000}, "raise --total-tokens, and then run `")],
+)
+def test_remedy_for_left_out_data_names_the_length_to_raise(changes, words):
+    assert words in " ".join(caveats(FINISHED, status_of(num_partitions=4, **changes), []))
 
 
 def test_payoff_of_one_learner_of_many_and_of_an_earlier_release():

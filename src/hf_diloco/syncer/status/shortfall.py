@@ -80,16 +80,26 @@ def is_incomplete(status: Status) -> bool:
 
 
 def _was_cut_short(status: Status) -> bool:
-    """Return whether a run has ended clearly before its length, and without a learner that had yet to finish.
+    """Return whether a run is clearly short, and its scripts alone would have trained more.
 
-    If every script has ended by itself, the run has trained what they asked for, as with a ``break`` in each loop.
+    A loop that ends before its last step, as with a ``break`` or at the end of its stream, does so on one machine too.
+    It only explains the shortfall if no learner and little work were lost.
     """
     shortfall = find_shortfall(status)
-    if shortfall is None or not shortfall.has_ended_early or status.progress is None:
+    if shortfall is None:
+        return False
+    num_lost = _num_lost_by_failures(status)
+    has_lost_work = num_lost > LENGTH_TOLERANCE * (status.tokens.merged + status.tokens.lost)
+    if not shortfall.has_ended_early:
+        return has_lost_work and shortfall.share > LENGTH_TOLERANCE
+    # The share of the shortfall would also count the tokens that a slow or small site was never going to train.
+    if status.progress is None or status.progress >= 1 - LENGTH_TOLERANCE:
         return False
     has_lost_learner = any(row.evicted or (row.state == "absent" and not row.finished) for row in status.learners)
-    # The share of the shortfall would also count the tokens that a slow or small site was never going to train.
-    return has_lost_learner and status.progress < 1 - LENGTH_TOLERANCE
+    # The final merges have the number after the last step.
+    has_taken_all_steps = status.outer_step > (status.recipe_total_steps or math.inf)
+    has_overwritten_work = num_lost < status.tokens.lost
+    return has_lost_learner or has_lost_work or (has_taken_all_steps and not has_overwritten_work)
 
 
 def _of_merged_work(status: Status, share: float, counts: str) -> Shortfall | None:
@@ -107,10 +117,14 @@ def _cause_of_early_end(status: Status) -> str:
 
 
 def _has_lost_planned_tokens(status: Status) -> bool:
+    planned = status.tokens_planned
+    return planned is not None and _num_lost_by_failures(status) > _TOLERATED_LOSS * planned
+
+
+def _num_lost_by_failures(status: Status) -> float:
     # The settings ask for these losses.
     overwritten = sum(row.tokens_lost_by_reason.get(DiscardReason.OVERWRITTEN.value, 0) for row in status.learners)
-    planned = status.tokens_planned
-    return planned is not None and status.tokens.lost - overwritten > _TOLERATED_LOSS * planned
+    return status.tokens.lost - overwritten
 
 
 def interrupted_learners(status: Status) -> list[int]:
@@ -160,7 +174,8 @@ def left_out_remedy(status: Status, commands: RunCommands) -> str:
             "The model lacks any data that only those learners have. To train on it, start a new run with a "
             "--start-timeout-seconds in which all learners can connect."
         )
-    preparation = "" if status.total_epochs else "give the run a greater length, "
+    length = "--total-tokens" if status.total_tokens else "the script's number of steps (max_steps) or epochs"
+    preparation = "" if status.total_epochs else f"raise {length}, and then "
     instruction = commands.instruction(commands.extend())
     remedy = f"The model lacks the data that was left out. To train on it, {preparation}{instruction}."
     if unread := unread_partitions(status):
