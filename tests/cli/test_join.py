@@ -115,6 +115,16 @@ def test_printed_join_command_trains_an_unmodified_script(start, tmp_path):
     assert (RunDirectory(tmp_path / "my run").model / "model.safetensors").exists()
 
 
+@pytest.mark.distributed
+@pytest.mark.long
+def test_script_that_fails_after_the_run_is_not_restarted(start):
+    syncer, join = start_syncer(start)
+    learner = start(*join, "--no-syncer-exit-code=0", TRAIN.with_name("unedited.py"), 2, "--fail", forks=True)
+    assert (learner.wait(), syncer.wait()) == (1, 0), learner.tail()
+    assert "the model cannot be saved" in learner.log.read_text()
+    assert "is restarting" not in learner.log.read_text()
+
+
 def logged_steps(directory, learner_id):
     """Return the learning rate and the examples of each step that `resumable.py` has taken."""
     path = directory / f"steps-{learner_id}"

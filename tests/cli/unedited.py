@@ -1,4 +1,4 @@
-"""A plain Trainer script that does not import hf-diloco. Usage: `unedited.py STEPS`."""
+"""A plain Trainer script that does not import hf-diloco. Usage: `unedited.py STEPS [--fail]`."""
 
 import os
 import sys
@@ -21,3 +21,5 @@ model = GPT2LMHeadModel(
 data = [{"input_ids": row, "labels": row} for row in torch.randint(0, 32, (256, 8)).tolist()]
 args = TrainingArguments("out", max_steps=int(sys.argv[1]), use_cpu=True, save_strategy="no", report_to="none")
 Trainer(model, args, train_dataset=data, callbacks=[Pace()]).train()
+if "--fail" in sys.argv:
+    raise OSError("the model cannot be saved")

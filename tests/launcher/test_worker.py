@@ -115,6 +115,13 @@ def test_learner_that_differs_from_the_run_is_not_restarted(tmp_path):
 
 
 @pytest.mark.distributed
+@pytest.mark.parametrize("ending", ["raise ValueError", "import os; os.kill(os.getpid(), 9)"])
+def test_failure_after_the_run_is_not_restarted(tmp_path, ending):
+    (message,) = supervise(f"lifecycle.report(lifecycle.EventKind.RUN_FINISHED); {ending}", tmp_path / "log", 10)
+    assert "Not restarting: the run has finished" in message
+
+
+@pytest.mark.distributed
 def test_script_without_trainer_is_not_restarted(tmp_path):
     (message,) = supervise(f"print('no Trainer'); exit({NOT_ATTACHABLE})", tmp_path / "log", 10)
     assert message.endswith("  | no Trainer")

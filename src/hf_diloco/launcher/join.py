@@ -228,6 +228,8 @@ class JoinedLearner:
             return JoinOutcome.REFUSED if worker.exit_code else JoinOutcome.FINISHED
         if child.cause().is_final:
             return JoinOutcome.REFUSED
+        if child.failure().is_after_run:
+            return JoinOutcome.FAILED
         return JoinOutcome.NO_SYNCER if self._syncer_is_gone() and not self._num_stop_requests else JoinOutcome.FAILED
 
     def _start(self, log: Path) -> Child:

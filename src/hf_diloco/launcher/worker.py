@@ -211,8 +211,9 @@ class Worker:
         failure = self.process.failure()
         was_killed = code == NODE_LOST or 128 < code <= 128 + signal.SIGRTMAX
         is_refused = not was_killed and self.process.cause().is_final
+        may_recover = was_killed or not (self._only_after_signals or is_refused or code in self._final_exit_codes)
         delay = None
-        if was_killed or not (self._only_after_signals or is_refused or code in self._final_exit_codes):
+        if may_recover and not failure.is_after_run:
             before = self._merged_before
             self._merged_before = self._last_merged()
             error = failure.error or (meaning(code) if code == _USAGE_ERROR else None)
@@ -235,6 +236,8 @@ class Worker:
         self._finish(code)
         if code == NOT_ATTACHABLE and policy.max_restarts:
             return f"{failed} Not restarting: this exit code means that a restart would not help. {details}"
+        if failure.is_after_run and policy.max_restarts:
+            return f"{failed} Not restarting: the run has finished, and the syncer has its model. {details}"
         if is_refused and policy.max_restarts:
             return f"{failed} Not restarting: the syncer would reject the same command again. {details}"
         if policy.is_deterministic:

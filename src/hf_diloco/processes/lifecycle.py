@@ -56,6 +56,7 @@ class EventKind(enum.IntEnum):
     RANK_KILLED = 11  # describes the signal that ended a rank, which only its launcher knows
     SUSPENDED = 12  # the learner exits before the end of training, because of `hf-diloco stop`
     INCOMPLETE = 13  # the run's model lacks a result of the script; gives the exit code to use if the script succeeds
+    RUN_FINISHED = 14  # the learner has received the final model, so the syncer no longer waits for it
 
 
 FAILURES = (EventKind.FAILED, EventKind.DISRUPTED, EventKind.LOST_RANK)
@@ -76,6 +77,7 @@ class Failure(NamedTuple):
     is_external: bool = False  # a killed rank or a network error, so a retry may succeed
     error: str = ""  # the type of the script's exception and the file and line that raised it, if known
     has_hung: bool = False  # the guard killed it for lack of progress
+    is_after_run: bool = False  # the run had finished, so a new process would find no syncer
 
 
 def report(kind: EventKind, detail: str = "") -> None:
@@ -199,6 +201,11 @@ def local_saves(events: Iterable[Event]) -> list[str]:
 
 def find_failure(events: list[Event]) -> Failure:
     """Return the cause of a failure. The first process that failed determines it, because the others follow."""
+    is_after_run = any(event.kind is EventKind.RUN_FINISHED for event in events)
+    return _first_failure(events)._replace(is_after_run=is_after_run)
+
+
+def _first_failure(events: list[Event]) -> Failure:
     if has_hung(events):
         return Failure(has_killed_rank=True, is_external=True, has_hung=True)
     first = next((event for event in events if event.kind in FAILURES), None)

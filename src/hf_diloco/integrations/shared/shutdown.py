@@ -101,6 +101,7 @@ class Shutdown:
         self.has_ended = self.holds_global or not self.stop_requested
         if self.holds_global:
             has_ended(self._plugin.syncer)
+            lifecycle.report(lifecycle.EventKind.RUN_FINISHED)
             self._files.report_unsent()
 
     def keep_global(self, best: str | None = None) -> None:
