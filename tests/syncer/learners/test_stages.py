@@ -9,9 +9,11 @@ from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import read_history
+from hf_diloco.storage.status_file import KeptModel, Status
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.learners.score_reports import ScoreReports
 from hf_diloco.syncer.status.offers import script_results
+from hf_diloco.syncer.status.scores import selected_checkpoint
 
 pytestmark = pytest.mark.fast
 
@@ -30,13 +32,13 @@ class Syncer:
         rounds = Mock(incarnation=self.incarnation)
         self.evaluations = ScoreReports(self.catalog, rounds, self.tape, self.links, self.directory.path)
 
-    def report(self, learner_id, data, value, *, metric="loss", first_syncer=None):
+    def report(self, learner_id, data, value, *, metric="loss", first_syncer=None, model="global"):
         self.evaluations.join(learner_id, Mock(host="host"))
-        score = ms.Score(
-            1, None, "global", value, metric, value, checkpoint="/out", stage=data, weights=ms.WeightsId(1)
-        )
+        score = ms.Score(1, None, model, value, metric, value, checkpoint="/out", stage=data, weights=ms.WeightsId(1))
         first_syncer = first_syncer or self.incarnation
-        report = ms.ScriptEvaluated(latest=score, stage=data, metric=metric, knows_data=True, first_syncer=first_syncer)
+        report = ms.ScriptEvaluated(
+            latest=score, stage=data, metric=metric, knows_data=True, first_syncer=first_syncer, loads_best=True
+        )
         self.evaluations.observe(learner_id, report)
 
     @property
@@ -71,6 +73,18 @@ def test_each_site_with_its_own_evaluation_set_keeps_its_best_model(syncer):
             syncer.report(site, f"set {site}", site + rise, first_syncer=first_syncer)
         assert sorted(syncer.best) == [(f"set {site}", site) for site in range(6)]
         syncer.restart()
+
+
+@pytest.mark.parametrize(("finishers", "expected"), [("abc", "a"), ("cb", "b"), ("c", "c"), ("", "a")])
+def test_oldest_set_that_is_evaluated_until_the_end_selects_the_model(syncer, finishers, expected):
+    for learner_id, data in enumerate("abc"):
+        syncer.report(learner_id, data, 1.0)
+    for data in finishers:
+        syncer.report("abc".index(data), data, 2.0, model="final")
+    kept = {data: KeptModel(checkpoint_step=step, is_exact=True, steps_ahead=0) for step, data in enumerate("abc")}
+    status = Status(state="finished", script_results=script_results(syncer.catalog), kept_models=kept)
+    assert selected_checkpoint(status) == kept[expected]
+    assert syncer.best[0] == (expected, 1.0)
 
 
 @pytest.mark.parametrize(("data", "best"), [("a", [("a", 1.0)]), ("b", [("b", 2.0), ("a", 1.0)])])

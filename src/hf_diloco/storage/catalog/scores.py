@@ -72,6 +72,11 @@ class CurrentStage(Struct, frozen=True, kw_only=True):
     others: tuple[str, ...] = ()  # These stages run beside it, for learners with other evaluation sets.
     loads_best: bool = False  # Its scripts end with their best model, which is therefore the result of the run.
 
+    def deciding_name(self, recent: Sequence[ScriptScore]) -> str:
+        """Return the oldest of the stages that was evaluated until the end. The others have missed the later models."""
+        completed = {score.stage for score in recent if score.model == "final" or score.stops_training}
+        return next((name for name in (self.name, *self.others) if name in completed), self.name)
+
 
 class Scores(Struct, frozen=True, kw_only=True):
     """The stored part of the ``Catalog``. Only the number of stages makes it grow.

@@ -41,7 +41,7 @@ def describe_catalog(status: Status, catalog: Catalog) -> None:
 def script_results(catalog: Catalog) -> ScriptResults:
     """Return the scripts' evaluations, beginning with the current stages."""
     scores = catalog.scores
-    current = {stage.name for stage in scores.stages.values()}
+    current = {stage.deciding_name(scores.recent) for stage in scores.stages.values()}
     offers = sorted((one for one in catalog.offers if one.score.metric), key=lambda one: one.score.stage not in current)
     return ScriptResults(
         recent=scores.recent,

@@ -49,8 +49,9 @@ def selected_checkpoint(status: Status) -> KeptModel | None:
     stage = max(results.stages.values(), key=lambda one: (one.incarnation, one.loads_best), default=None)
     if status.state != "finished" or stage is None or not stage.loads_best:
         return None
-    is_earlier = any(score.stage == stage.name and score.model != "final" for score in results.selected)
-    return status.kept_models.get(stage.name) if is_earlier else None
+    name = stage.deciding_name(results.recent)
+    is_earlier = any(score.stage == name and score.model != "final" for score in results.selected)
+    return status.kept_models.get(name) if is_earlier else None
 
 
 def best_model_lines(status: Status, run_dir: Path | None = None) -> list[str]:
