@@ -263,6 +263,8 @@ def test_stopped_run_resumes(launch):
     run.assert_drained_and_saved()
     step = latest_run(run.directory).facts.outer_step
     assert step > 0
+    assert "To resume the run: cd " in (log := (run.directory.logs / "syncer.log").read_text())
+    assert "--print-log" not in log
     run = launch("--steps", 150, "--slow", options=("--resume",))
     assert run.wait() == 0, run.text()
     run.assert_nothing_left()

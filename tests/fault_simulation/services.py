@@ -20,7 +20,7 @@ _COMMANDS = typer.main.get_command(make_app("syncer", "shard", "stop", "evict", 
 def hf_diloco(*words: object, **options: Any) -> int:
     """Run a command in the current simulated process, and return its exit code."""
     if words[0] == "syncer":  # As under a launcher, the status tells whether a finished run has left out data.
-        options["left_out_exit_code"] = 0
+        options["launched"] = True
     flags = [f"--{name.replace('_', '-')}" + ("" if value is True else f"={value}") for name, value in options.items()]
     return _COMMANDS.main([*map(str, words), *flags], standalone_mode=False) or 0
 

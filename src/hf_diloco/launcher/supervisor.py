@@ -143,7 +143,7 @@ class Supervisor(abc.ABC):
         settings = {name: value for name, value in options.items() if name != "transport"}
         switches = [f"--{name.replace('_', '-')}" for name in ("extend", "skip_data") if settings.pop(name, False)]
         flags = [*as_flags(settings), *switches]
-        command = [sys.executable, *CLI, "syncer", "--print-log", "--left-out-exit-code=0", "--listen", self._listen]
+        command = [sys.executable, *CLI, "syncer", "--print-log", "--launched", "--listen", self._listen]
         child = Child(
             "The syncer",
             [*command, "--run-dir", str(self.directory.path), *flags],  # it keeps its port across restarts

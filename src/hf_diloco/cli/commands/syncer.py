@@ -39,7 +39,7 @@ from hf_diloco.links.port.address_file import advertised_address
 from hf_diloco.links.port.starting import StartingPort
 from hf_diloco.links.port.tls import is_loopback
 from hf_diloco.processes.silence import is_briefly_busy
-from hf_diloco.storage.resume_command import RunCommands
+from hf_diloco.storage.resume_command import RunCommands, launch_arguments, resume_advice
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import Status, as_status, without_live_values, write_status
 from hf_diloco.syncer.history.restore import restore_if_empty
@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from hf_diloco.syncer.service import Syncer
 
 _REFRESH_SECONDS = 0.5
+_INCOMPLETE = 78  # the exit code of a finished run whose model lacks something
 _NEW_RUN = "To start a new run, choose another --run-dir."
 
 
@@ -93,15 +94,15 @@ def syncer(
     stopped_exit_code: Annotated[
         int, typer.Option(metavar="CODE", min=0, max=125, help="Exit code after a graceful stop before the run's end.")
     ] = 1,
-    left_out_exit_code: Annotated[int, typer.Option(hidden=True)] = 78,  # A launcher reads the status instead.
+    launched: Annotated[bool, typer.Option("--launched", hidden=True)] = False,  # Its launcher judges the run.
     weights: Weights = None,
 ) -> None:
     """Start only the syncer, and print the command that adds a learner.
 
     When training ends, the syncer writes the global model to DIR/model and exits. After Ctrl-C or SIGTERM, it saves
     the current model and exits with code 1, and the learners keep training. `hf-diloco stop` stops them too. A run
-    that has finished without a site's data, with outdated buffers, or more than 5 % short of its length after the
-    loss of a learner, exits with 78.
+    that has finished without a site's data, with outdated buffers, or more than 5 % short of what its script
+    trains alone, exits with 78.
 
     To resume after a stop or a crash, run the same command again. Running learners reconnect automatically. With
     --mirror, the command also resumes the run on another host.
@@ -160,11 +161,11 @@ def syncer(
             if run_epochs is not None:
                 store_epochs(directory, str(run_epochs))
             while_loading.close()
-            finished = _serve(service, config, directory, display, tracking, extend=extend)
+            finished = _serve(service, config, directory, display, tracking, extend=extend, is_launched=launched)
     if not finished:
         raise typer.Exit(stopped_exit_code)
-    if is_incomplete(directory.load_status()):
-        raise typer.Exit(left_out_exit_code)
+    if not launched and is_incomplete(directory.load_status()):
+        raise typer.Exit(_INCOMPLETE)
 
 
 def _report_result(directory: RunDirectory, *, is_continued: bool) -> None:
@@ -186,6 +187,7 @@ def _serve(
     tracking: Tracking | None,
     *,
     extend: bool,
+    is_launched: bool = False,
 ) -> bool:
     """Run the syncer and export the model. Return whether the run finished."""
     from hf_diloco.syncer.status.builder import refresh_final_status  # loads torch
@@ -231,11 +233,13 @@ def _serve(
     display.end(status)
     if tracking:
         tracking.end(status)
-    _summarize(status, directory, display, has_model=service.has_model)
+    _summarize(status, directory, display, has_model=service.has_model, is_launched=is_launched)
     return status.state == "finished"
 
 
-def _summarize(status: Status, directory: RunDirectory, display: Display, *, has_model: bool) -> None:
+def _summarize(
+    status: Status, directory: RunDirectory, display: Display, *, has_model: bool, is_launched: bool
+) -> None:
     """Print what the run has trained, where its model is and, after a stop, the command that resumes it."""
     finished = status.state == "finished"
     result = RunResult(
@@ -244,7 +248,8 @@ def _summarize(status: Status, directory: RunDirectory, display: Display, *, has
         model_dir=directory.model if has_model or finished else None,
         resumable=not finished and directory.has_checkpoints,
     )
-    warnings = caveats(result, status, [], RunCommands(shorter(directory.path), status.address, sys.argv[1:]))
+    arguments = launch_arguments(directory.path) if is_launched else sys.argv[1:]
+    warnings = caveats(result, status, [], RunCommands(shorter(directory.path), status.address, arguments))
     lines = [*progress_lines(result, status, status.seconds or 0), *warnings]
     lines += cleanup_advice(result, status, directory)
     lines += selection_lines(status, result.model_dir)
@@ -255,8 +260,8 @@ def _summarize(status: Status, directory: RunDirectory, display: Display, *, has
     else:
         lines.append("There is no model: no learner has sent the initial parameters.")
     if result.resumable:
-        lines.append(f"To resume the run: {own_command()}")
-    display.message("\n".join(lines), "green" if finished and not warnings else "yellow")
+        lines.append(resume_advice(directory.path) if is_launched else f"To resume the run: {own_command()}")
+    display.message("\n".join(filter(None, lines)), "green" if finished and not warnings else "yellow")
 
 
 def _previous_port(directory: RunDirectory, host: str) -> int:
