@@ -254,6 +254,7 @@ class DataSpec(NamedTuple):
     can_regroup: bool = False  # the learner can make its generations from any prompts; in a plan, that it must
     same_as: str = ""  # set by the syncer: the dataset of the run that the user has declared this one to be
     is_own: bool = False  # see `Hello.has_own_data`
+    whole: DataSample | None = None  # of the dataset that shard_dataset has divided, if all learners must have it
 
     def in_units_of(self, run: DataSpec) -> DataSpec:
         """Count a learner's prompts with as many positions each as the run does."""

@@ -1,10 +1,14 @@
 """Tests that overlap between Trainers reaches the user, and that the remedy removes it."""
 
+from types import SimpleNamespace
+
 import datasets
 import pytest
-from test_distributed_data import connection, learner, table
+from support.children import DEADLINE_SECONDS, wait_until
+from test_distributed_data import connection, learner, reads, table
 
 from hf_diloco import shard_dataset
+from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.launcher.outcome import RunResult, caveats
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.storage.status_file import as_status
@@ -48,3 +52,37 @@ def test_remedies_remove_the_overlap_of_an_unseeded_shuffle(run, remedy, no_spar
     overlap = train(run, parts, batch_size=128)[0].overlap
     assert (overlap.num_sampled, overlap.unexplained) == ((512, 0) if remedy else (1024, 0.5))
     assert bool(run.lines("warning")) == (remedy is None)
+
+
+def shuffled(kind, seed):
+    if kind == "list":
+        return list(table(32).shuffle(seed=seed))
+    return table(32).shuffle(seed=seed) if kind == "table" else table(32).to_iterable_dataset(8).shuffle(seed=seed)
+
+
+@pytest.mark.parametrize(
+    ("kind", "remedy"), [("table", "seed"), ("list", "seed"), ("stream", "seed"), ("list", "declaration")]
+)
+def test_partition_of_another_order_is_refused(run, monkeypatch, kind, remedy):
+    def partitioned(learner_id, data):
+        part = shard_dataset(data, num_shards=2, plugin=connection(run, learner_id)["plugin"])
+        return learner(run, learner_id, part, max_steps=4)
+
+    def join_later():
+        wait_until(lambda: run.directory.tape.exists() and run.lines("data_join"), "the first learner")
+        with pytest.raises(LearnerRefusedError, match=r"overlap.*seed every split.*HF_DILOCO_SAME_DATA=1"):
+            partitioned(1, shuffled(kind, seed=1)).train()
+        assert {line["learner_id"] for line in (*run.lines("join"), *run.lines("data_join"))} == {0}
+        data = shuffled(kind, seed=0)
+        if remedy == "declaration":
+            data = [row | {"path": "/another/mount"} for row in data]
+            monkeypatch.setenv("HF_DILOCO_SAME_DATA", "1")
+        trainers.append(partitioned(1, data))
+        trainers[1].train()
+
+    run = run(expected_learners=2, min_quorum=2, start_timeout_seconds=DEADLINE_SECONDS)
+    trainers = [partitioned(0, shuffled(kind, seed=0))]
+    run.train(trainers[0], SimpleNamespace(train=join_later))
+    first, second = map(reads, trainers)
+    assert min(len(first), len(second)) > 0
+    assert first.keys().isdisjoint(second)

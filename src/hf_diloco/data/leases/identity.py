@@ -68,6 +68,13 @@ def first_difference(own: DataSpec, other: DataSpec) -> str:
     return "their fingerprints differ"
 
 
+def whole_difference(own: DataSpec, other: DataSpec) -> str | None:
+    """Describe how the datasets differ from which two partitions were taken, if both are known and they do."""
+    if own.whole is None or other.whole is None:
+        return None
+    return _sample_difference(own.whole, other.whole, "files" if own.order == "stream" else "examples")
+
+
 def position_conflict(own: DataSpec, run: DataSpec) -> str | None:
     """Return why a learner that has the run's dataset would find other examples at its positions, if it would."""
     if own.order != run.order:

@@ -4,7 +4,7 @@ import hashlib
 from array import array
 from collections.abc import Mapping
 from numbers import Integral
-from typing import Any
+from typing import Any, NamedTuple
 
 import datasets
 import torch
@@ -16,8 +16,14 @@ from hf_diloco.data.partition.iterables import IterablePartition
 from hf_diloco.errors import ConfigError
 from hf_diloco.libraries import private_names
 
-# The number of shards by (syncer, learner id). The learner is created later and reports it to the syncer.
-_divided: dict[tuple[str | None, int | None], int] = {}
+
+class _Division(NamedTuple):
+    num_shards: int
+    whole: Any
+
+
+# By (syncer, learner id). The learner is created later and describes the division to the syncer.
+_divided: dict[tuple[str | None, int | None], _Division] = {}
 
 
 def shard_dataset(
@@ -85,13 +91,19 @@ def shard_dataset(
     # A second reader of a stream would repeat the first one's batches. A sampler has its own seed.
     if num_shards <= learner_id < FIRST_SUCCESSOR_ID and isinstance(result, datasets.IterableDataset):
         result = result.shuffle(seed=learner_id)
-    _divided[plugin.syncer, learner_id] = int(num_shards)
+    _divided[plugin.syncer, learner_id] = _Division(int(num_shards), dataset)
     return result
 
 
 def num_shards_of(plugin: DiLoCoPlugin) -> int | None:
     """Return the number of shards that :func:`shard_dataset` used to pick this learner's shard, or None."""
-    return _divided.get((plugin.syncer, plugin.learner_id))
+    division = _divided.get((plugin.syncer, plugin.learner_id))
+    return division.num_shards if division else None
+
+
+def whole_of(plugin: DiLoCoPlugin) -> Any:
+    """Return the dataset from which :func:`shard_dataset` picked this learner's shard."""
+    return _divided[plugin.syncer, plugin.learner_id].whole
 
 
 def data_seed(seed: int, learner_id: int, from_step: int = 0) -> int:

@@ -22,6 +22,7 @@ from hf_diloco.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
+_NUM_LEADING_EXAMPLES = 4
 _FILE_READERS = {"ExamplesIterable", "ArrowExamplesIterable"}
 _PER_EXAMPLE_STAGES = {
     "BufferShuffledExamplesIterable",
@@ -68,6 +69,15 @@ def shard_stream(
     result = dataset.skip(0)  # a copy with the same features, format and credentials
     result._ex_iterable = with_shard_stage(pipeline)
     return result.shard(1, 0)  # initializes state_dict() for the new pipeline
+
+
+def leading_examples(dataset: datasets.IterableDataset) -> list[Any]:
+    """Return the first examples of a stream's first and last file, as :func:`shard_stream` numbers them."""
+    stage = shard_stream(dataset, 1, 0, by_files=False)._ex_iterable
+    while not isinstance(stage, _ShardStage):
+        stage = stage.ex_iterable
+    parts = sorted({stage.parts[0], stage.parts[-1]})
+    return [example for part in parts for _, example in islice(stage._with_parts([part]), _NUM_LEADING_EXAMPLES)]
 
 
 def _is_per_example(stage: Any) -> bool:

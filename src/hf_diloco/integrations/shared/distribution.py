@@ -6,18 +6,23 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+import datasets
 import torch.distributed as dist
+from torch.utils.data import IterableDataset
 
 from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.data.leases.declaration import OWN_DATA, SAME_DATA
 from hf_diloco.data.leases.identity import is_same_dataset
-from hf_diloco.data.partition.datasets import num_shards_of
-from hf_diloco.data.sources.fingerprint import digest_of
+from hf_diloco.data.partition.datasets import num_shards_of, whole_of
+from hf_diloco.data.sources.fingerprint import digest_of, probe_table
 from hf_diloco.data.sources.inspection import NotDistributableError
 from hf_diloco.data.sources.sampler_order import order_digest
 from hf_diloco.data.sources.source import Source
+from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
 from hf_diloco.errors import ConfigError
+from hf_diloco.learner.description import is_declared
 from hf_diloco.learner.model.gathering import all_gather
-from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.data_records import DataSample, DataSpec
 
 logger = logging.getLogger(__name__)
 
@@ -72,10 +77,26 @@ def agree_on_source(describe: DescribeSource, plugin: DiLoCoPlugin, group: dist.
         assert plugin.learner_id is not None
         partition = plugin.learner_id % num_shards
         source = _with_suffix(source, str(partition), partition=partition)
+        if num_shards > 1 and not source.rank and not (is_declared(OWN_DATA) or is_declared(SAME_DATA)):
+            source = replace(source, spec=source.spec._replace(whole=_sample_of_whole(whole_of(plugin))))
     # A stream that is divided by leases or by shard_dataset must draw the same numbers on all learners.
     keeps_seeds = own is None or (own.spec.order == "stream" and (source is not None or num_shards))
     generators = () if own is None or keeps_seeds else own.generators
     return TrainingData(source, generators, reason if source is None else "")
+
+
+def _sample_of_whole(dataset: Any) -> DataSample | None:
+    """Identify the order in which ``shard_dataset`` has divided a dataset, or return None if that is unknown."""
+    try:
+        if isinstance(dataset, datasets.IterableDataset):
+            from hf_diloco.data.partition.streams import leading_examples  # depends on the internals of datasets
+
+            return probe_table(leading_examples(dataset)).sample._replace(size=dataset.num_shards)
+        with without_tokenizer_threads():
+            return None if isinstance(dataset, IterableDataset) else probe_table(dataset).sample
+    except Exception as error:  # A site may have only the files of its own partition.
+        logger.info("The dataset that was passed to shard_dataset cannot be compared with the others: %r", error)
+        return None
 
 
 class _RankData(NamedTuple):

@@ -2,10 +2,16 @@
 
 from collections.abc import Iterator, Mapping
 
-from hf_diloco.data.leases.declaration import OWN_DATA, declaration_hint
-from hf_diloco.data.leases.identity import describe_dataset, first_difference, is_edited_copy, position_conflict
+from hf_diloco.data.leases.declaration import OWN_DATA, SAME_DATA, declaration_hint
+from hf_diloco.data.leases.identity import (
+    describe_dataset,
+    first_difference,
+    is_edited_copy,
+    position_conflict,
+    whole_difference,
+)
 from hf_diloco.data.leases.matching import changes
-from hf_diloco.data.leases.state import DatasetState
+from hf_diloco.data.leases.state import DatasetState, DataState
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.syncer.membership.member_states import FINISHED, LINKED
@@ -47,6 +53,7 @@ def dataset_differences(
         yield from _edited_copies(spec, data, members)
 
     others = _training_others(learner_id, members)
+    yield from _other_wholes(spec, state, others)
     common = (one for one in state.datasets.values() if _is_common(one, learner_id, others))
     if not hello.has_own_data and (other := next(common, None)):
         yield Difference(
@@ -139,6 +146,20 @@ def _other_files(spec: DataSpec, data: DatasetState, others: list[int]) -> Itera
             "of that learner's, so one could train on files that the other holds out. Use the same files on every "
             f"machine. To change them, stop all learners first. If they are meant to differ, set {OWN_DATA}=1.",
         )
+
+
+def _other_wholes(spec: DataSpec, state: DataState, others: list[int]) -> Iterator[Difference]:
+    """Compare the dataset that a learner has partitioned with those of the learners that are training."""
+    for who in others:
+        reader = state.readers.get(who)
+        if reader and (difference := whole_difference(spec, state.datasets[reader.dataset].spec)):
+            yield Difference(
+                "dataset",
+                f"It passes another dataset to shard_dataset than learner {who}: {difference}. Their partitions would "
+                "overlap, and other examples would never be trained on. Sort the files, and seed every split and "
+                "shuffle before that call, which may need a new run. If both have the same examples in the same "
+                f"order, set {SAME_DATA}=1.",
+            )
 
 
 def _edited_copies(spec: DataSpec, data: Distribution, members: Mapping[int, Member]) -> Iterator[Difference]:
