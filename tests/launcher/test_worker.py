@@ -9,7 +9,7 @@ from support.children import wait_until
 
 from hf_diloco.launcher.worker import RestartPolicy, Worker, stop_workers
 from hf_diloco.processes.child import Child
-from hf_diloco.processes.lifecycle import Failure
+from hf_diloco.processes.lifecycle import Event, EventKind, Failure, find_failure
 from hf_diloco.processes.target import NOT_ATTACHABLE
 
 
@@ -119,6 +119,13 @@ def test_learner_that_differs_from_the_run_is_not_restarted(tmp_path):
 def test_failure_after_the_run_is_not_restarted(tmp_path, ending):
     (message,) = supervise(f"lifecycle.report(lifecycle.EventKind.RUN_FINISHED); {ending}", tmp_path / "log", 10)
     assert "Not restarting: the run has finished" in message
+
+
+@pytest.mark.fast
+def test_failure_in_a_later_run_is_not_after_the_run():
+    first = [Event(EventKind.TRAINING, 1), Event(EventKind.RUN_FINISHED, 1)]
+    assert find_failure(first).is_after_run
+    assert not find_failure([*first, Event(EventKind.TRAINING, 1)]).is_after_run
 
 
 @pytest.mark.distributed

@@ -201,8 +201,9 @@ def local_saves(events: Iterable[Event]) -> list[str]:
 
 def find_failure(events: list[Event]) -> Failure:
     """Return the cause of a failure. The first process that failed determines it, because the others follow."""
-    is_after_run = any(event.kind is EventKind.RUN_FINISHED for event in events)
-    return _first_failure(events)._replace(is_after_run=is_after_run)
+    # A script may join another run after its first.
+    stages = [event.kind for event in events if event.kind in (EventKind.TRAINING, EventKind.RUN_FINISHED)]
+    return _first_failure(events)._replace(is_after_run=stages[-1:] == [EventKind.RUN_FINISHED])
 
 
 def _first_failure(events: list[Event]) -> Failure:
