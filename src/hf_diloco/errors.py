@@ -44,6 +44,12 @@ class UnsupportedError(DiLoCoError):
     exit_code = 78
 
 
+class IncompleteResultError(DiLoCoError):
+    """Training has finished, but the learner and the syncer could not exchange a part of its result."""
+
+    exit_code = 78
+
+
 class JoinError(DiLoCoError):
     """The learner could not join the run."""
 

@@ -34,6 +34,7 @@ def scripted(monkeypatch):
 def failures(monkeypatch):
     """Collect the exit codes with which learners will fail after their scripts have ended."""
     codes = []
+    monkeypatch.setattr(lifecycle, "is_guarded", lambda: True)
     monkeypatch.setattr(lifecycle, "report_incomplete", lambda reason, code: codes.append(code))
     return codes
 

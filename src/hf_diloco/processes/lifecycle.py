@@ -87,6 +87,11 @@ def report(kind: EventKind, detail: str = "") -> None:
         _append(path, kind, detail)
 
 
+def is_guarded() -> bool:
+    """Return whether a guard receives the events of this process."""
+    return os.access(os.environ.get(VARIABLE, ""), os.W_OK)
+
+
 def report_cause(kind: EventKind, cause: Cause) -> None:
     """Append a `RAISED` or `RANK_KILLED` event."""
     report(kind, json.dumps(cause))

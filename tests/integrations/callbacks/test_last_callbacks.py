@@ -9,7 +9,7 @@ from trainers import DEADLINE_SECONDS, adapter
 from transformers import TrainerCallback
 
 from hf_diloco.core import auxiliary
-from hf_diloco.errors import DiLoCoError
+from hf_diloco.errors import DiLoCoError, IncompleteResultError
 from hf_diloco.storage.saved_run import run_at_step
 from hf_diloco.syncer import service
 from hf_diloco.syncer.export.model_directory import export_checkpoint
@@ -225,7 +225,7 @@ def test_edit_that_changes_a_shape_fails_the_learner(run, caplog, failures):
     assert failures == [78]
 
 
-def test_learner_with_rejected_updates_cannot_replace_trained_weights(run, caplog):
+def test_learner_with_rejected_updates_cannot_replace_trained_weights(run, caplog, failures):
     def spoil(model):
         run.syncer._run.ledger.account(0).num_refused = 1
         prune(model)
@@ -237,14 +237,18 @@ def test_learner_with_rejected_updates_cannot_replace_trained_weights(run, caplo
     assert exported(run)["layers.0.weight"][0].all()
     assert WARNING in caplog.text
     assert "its last callbacks changed 'layers.0.weight', but the syncer has rejected" in caplog.text
+    assert failures == [78]
 
 
-def test_learner_warns_if_the_syncer_fails_between_the_upload_and_the_second_save(run, monkeypatch, caplog):
+def test_learner_without_a_guard_saves_a_lost_edit_and_raises(run, monkeypatch, caplog):
     run = run()
     monkeypatch.setattr(service, "amend_latest", lambda *_: run.hub.drop(0, "the syncer died"))
     trainer = with_state(learner(run, 0, table(16), max_steps=2))
     at_last_step(trainer, lambda model: model.frozen.add_(2))
-    run.train(trainer)
+    run.thread.start()
+    with pytest.raises(IncompleteResultError, match=f"Use the model in {trainer.args.output_dir}"):
+        trainer.train()
+    assert load_file(f"{trainer.args.output_dir}/model.safetensors")["frozen"].item() == 2
     assert WARNING in caplog.text
 
 

@@ -17,7 +17,7 @@ from transformers.trainer_callback import DefaultFlowCallback
 from transformers.trainer_utils import IntervalStrategy, SaveStrategy
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.errors import UnsupportedError
+from hf_diloco.errors import IncompleteResultError, UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks, Override, temporarily
 from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
@@ -365,10 +365,17 @@ class TrainerAdapter:
 
     def _on_train_end(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Surround the event, which calls :meth:`end` and then the script's callbacks."""
+        trainer, session = self.trainer, self._session
         with closing(self):
             control = original(*args, **kwargs)
-            if self.member is not None and self._session.last_step.awaits_train_end:
-                self._session.last_step.after_train_end()
+            if self.member is not None and session.last_step.awaits_train_end:
+                session.last_step.after_train_end()
+        if session.last_step.must_raise:
+            trainer.save_model(_internal_call=True)  # The script's own save will not be reached.
+            raise IncompleteResultError(
+                "RUN_DIR/model may lack what a callback has changed at the last step. Use the model in "
+                f"{trainer.args.output_dir}, which has that change."
+            )
         return control
 
     def _exit_preempted(self, *, after: TrainerCallback | None = None) -> NoReturn:

@@ -41,6 +41,7 @@ class LastStep:
         self._unsaved: set[str] = set()
         self._values: dict[str, Tensor] = {}
         self._has_lost_edit = False
+        self.must_raise = False  # An edit is lost, and no guard can fail the learner after its script has ended.
         self.awaits_train_end = False  # Trained weights are edited, and that event may still swap them back.
         methods = [getattr(callback, event, None) for callback in handler.callbacks for event in _LATER_EVENTS]
         self.has_later_callbacks = any(member.data.gather(any(map(is_own_code, methods))))
@@ -110,8 +111,10 @@ class LastStep:
         if self._link is not None and self._link.amend(usable, self._member.shutdown.interrupted):
             self._unsaved -= usable.keys()
         self._has_lost_edit = not self._unsaved.isdisjoint(finite)
+        self.must_raise = self._link is not None and self._has_lost_edit and not lifecycle.is_guarded()
         if dist.is_initialized():  # `on_train_end` may destroy the process group.
             self._member.learner.wait_for_leader()
+            self.must_raise = any(self._member.data.gather(self.must_raise))
 
     def report_unsaved(self) -> None:
         """Tell the user about an unsaved edit. If it was finite, the learner also fails when its script ends."""
