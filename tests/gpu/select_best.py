@@ -30,12 +30,17 @@ def train(directory, layout, max_steps, best_accuracy, learner_id=0):
     )  # fmt: skip
     link = (lambda: run.hub.connect(learner_id)) if RANK == 0 else None
     accuracies = iter([best_accuracy])
+
+    def compute_metrics(_):
+        is_downloaded = not trainer.state.log_history and trainer.state.best_metric is not None
+        return {"accuracy": 0.9 if is_downloaded else next(accuracies, 0.1)}
+
     trainer = Trainer(
         make_model(),
         arguments,
         train_dataset=make_data(),
         eval_dataset=make_data(4),
-        compute_metrics=lambda _: {"accuracy": next(accuracies, 0.1)},
+        compute_metrics=compute_metrics,
         callbacks=[DiLoCoCallback(plugin(learner_id), link=link)],
     )
     trainer.train()
@@ -56,10 +61,11 @@ def main():
         metric, loaded = train(directory / "ddp", "ddp", max_steps, 0.5, learner_id)
         assert (metric, distance(best, loaded)) == (0.9, 0)
 
-    train(directory / "fsdp2", "fsdp2", 2, 0.9)
-    if RANK == 1:  # This node is replaced, so the ranks cannot load the sharded checkpoint.
+    _, best = train(directory / "fsdp2", "fsdp2", 2, 0.9)
+    if RANK == 1:  # This node is replaced, so the ranks need the syncer's copy of the model.
         shutil.rmtree(directory / "fsdp2" / "node-1")
-    assert train(directory / "fsdp2", "fsdp2", 5, 0.5)[0] == 0.5
+    metric, loaded = train(directory / "fsdp2", "fsdp2", 5, 0.5)
+    assert (metric, distance(best, loaded)) == (0.5, 0)
     os._exit(0)  # a process with FSDP2 and gloo may abort in its regular shutdown
 
 

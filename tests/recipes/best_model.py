@@ -39,8 +39,15 @@ def evaluate_marks(trainer: Trainer, attempt: Attempt) -> None:
         return torch.tensor(_loss(marks_in(model.state_dict()), attempt.recipe.best_after)), None, None
 
     class Recorder(TrainerCallback):
+        def __init__(self):
+            self.losses = attempt.eval_losses
+
+        def on_log(self, args, state, control, logs, **kwargs):
+            if "train_loss" in logs:  # Only the syncer's copy of the best model is evaluated after this.
+                self.losses = attempt.downloaded_losses
+
         def on_evaluate(self, args, state, control, metrics, **kwargs):
-            attempt.eval_losses.append(metrics["eval_loss"])
+            self.losses.append(metrics["eval_loss"])
 
     trainer.prediction_step = prediction_step
     trainer.add_callback(Recorder())
@@ -59,8 +66,9 @@ def check_selection(job: Job, savers: list[Attempt]) -> Iterator[str]:
             losses.setdefault(attempt.directory, []).extend(attempt.eval_losses)
     for directory in losses.keys() & {attempt.directory for attempt in savers}:
         saved, lowest = _loss(read_marks(directory / "final"), best_after), min(losses[directory])
-        # A learner on the same storage may have left a better model.
-        if saved > lowest or not any(saved in seen for seen in losses.values()):
+        downloaded = [loss for one in savers if one.directory == directory for loss in one.downloaded_losses]
+        # A learner on the same storage may have left a better model, and so may the syncer.
+        if saved > lowest or not any(saved in seen for seen in (*losses.values(), downloaded)):
             yield f"best model: {directory.name} saves a loss of {saved}, but has seen {lowest}"
     best = job.directory.load_status().script_results.best
     if not (best and job.syncers[-1].has_said("Best model: ")):

@@ -63,6 +63,7 @@ class Attempt:
     job_steps: list[Step] = field(repr=False)
     logged_losses: list[float] = field(default_factory=list)
     eval_losses: list[float] = field(default_factory=list)
+    downloaded_losses: list[float] = field(default_factory=list)
     num_idle_steps: int = 0
     num_steps_out_of_phase: int = 0
     has_resumed: bool = False

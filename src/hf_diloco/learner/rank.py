@@ -7,12 +7,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.memory import new_buffer
+from hf_diloco.core.packing import unpack_tensors
 from hf_diloco.data.tokens import Count
 from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.learner.auxiliary.loading import load_auxiliary
@@ -209,6 +211,24 @@ class Rank:
         if loads_global:
             self._write(self._value, self._parameters.write_)
         return may_depart
+
+    def load_downloaded(self, download: Callable[[int | None], Tensor | None] | None) -> bool:
+        """Replace the model with one that rank 0 downloads, and return True. If a part is missing, change nothing.
+
+        ``download`` is None on the other ranks. It returns a fragment's bytes, or for None those of the other state.
+        """
+        with Stash() as stash:
+            parts = {}
+            for index in (*range(len(self._fragments)), None):
+                part = download(index) if download else None
+                if self._ranks.any(download is not None and part is None):
+                    return False
+                if part is not None:
+                    parts[index] = stash.put(part)
+            values = (lambda index: parts[index]().view(torch.float32)) if parts else self._value
+            self._write(values, self._parameters.reset_)
+            load_auxiliary(unpack_tensors(parts[None]()) if parts else {}, self._parameters, self._ranks)
+        return True
 
     def put_back(self) -> list[str]:
         """Revert any weight changes made since :meth:`restore`, and return the names of the changed local tensors."""

@@ -2,7 +2,8 @@
 
 Trainer evaluates for the last time after its learner has received the final model and left the run. That evaluation is
 often the best one, so the connection stays open for it. The learner takes no further part in the protocol meanwhile.
-The connection also stays open for what the last callbacks write into the model.
+The connection also stays open for what the last callbacks write into the model, and for a script that ends with the
+run's best model to download it.
 """
 
 import logging
@@ -62,7 +63,7 @@ class ReportingLink:
         """Send a report without waiting. During an outage, only the latest one is kept."""
         self._report = replace(report, first_syncer=self._first_syncer)
         self._link.send(self._report)
-        if report.latest is not None and report.latest.model == "final":
+        if report.latest is not None and report.latest.model == "final" and not report.loads_best:
             self.expects_last_evaluation = False
             if not self.expects_amendment:
                 self.end()
@@ -87,19 +88,37 @@ class ReportingLink:
         return is_saved
 
     def _deliver(self, message: ms.Message, payload: Tensor, interrupted: Callable[[], bool]) -> bool:
-        """Send one part and wait for its receipt. The threads of the exchange have ended, so none takes the receipt."""
+        """Send one part and wait for its receipt."""
+        return self._ask(message, payload, ms.AuxiliaryReceived, interrupted) is not None
+
+    @property
+    def can_download_best(self) -> bool:
+        """Whether the run has ended with this learner connected, and the syncer has a copy of :attr:`best_model`."""
+        return self._stays_open and self.best_model is not None and bool(self.best_model.digest)
+
+    def download_best(self, digest: str, interrupted: Callable[[], bool], fragment_index: int | None) -> Tensor | None:
+        """Return the payload of a ``BestPart``, or None if it does not arrive."""
+        request = ms.NeedBestPart(digest=digest, fragment_index=fragment_index)
+        answer = self._ask(request, None, ms.BestPart, interrupted)
+        return None if answer is None else answer.payload
+
+    def _ask(
+        self, message: ms.Message, payload: Tensor | None, answer: type[ms.Message], interrupted: Callable[[], bool]
+    ) -> Received | None:
+        """Send a message and return a copy of its answer. The threads of the exchange have ended, so none takes it."""
         if not self._stays_open:
-            return False
+            return None
         self._link.send(message, payload)
         while self._has_final_model:
             event = self.receive(_POLL_SECONDS)
             if isinstance(event, Received):
+                content = None if event.payload is None else event.payload.clone()
                 event.release()
-                if isinstance(event.message, ms.AuxiliaryReceived):
-                    return True
+                if isinstance(event.message, answer):
+                    return Received(event.learner_id, event.message, content)
             elif interrupted():
                 break
-        return False
+        return None
 
     def end(self) -> None:
         """Close a connection that has stayed open after the goodbye. Safe to call more than once."""

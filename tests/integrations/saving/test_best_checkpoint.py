@@ -14,12 +14,14 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from support.children import DEADLINE_SECONDS, wait_until
+from test_outputs import hub  # noqa: F401
 from trainers import adapter, make_data, make_trainer, plugin
 from transformers import EarlyStoppingCallback, TrainerCallback
 from typer.testing import CliRunner
 
 from hf_diloco import shard_dataset
 from hf_diloco.cli.app import make_app
+from hf_diloco.errors import IncompleteResultError
 from hf_diloco.integrations.trainer.saving.best_checkpoint import BestCheckpoint
 from hf_diloco.integrations.trainer.stage import EvaluationStage
 from hf_diloco.launcher.outcome import RunResult, caveats, cleanup_advice, progress_lines
@@ -30,6 +32,7 @@ from hf_diloco.storage.catalog.scores import Scores
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import latest_run, read_history
 from hf_diloco.storage.tape import read_events
+from hf_diloco.syncer.export.best_parts import read_part
 from hf_diloco.syncer.history.continuation import branched, extended, rolled_back
 from hf_diloco.syncer.history.restore import restore_if_empty
 from hf_diloco.syncer.monitoring.formatting import evaluation_line
@@ -50,6 +53,18 @@ def selecting(run, accuracies, *callbacks, learner_id=0, **arguments):
     """Return a Trainer whose evaluations have the given accuracies, and then 0.1."""
     trainer, values = run.trainer(learner_id, *callbacks, **{**SELECTS, **arguments}), iter(accuracies)
     trainer.compute_metrics = lambda _: {"accuracy": next(values, 0.1)}
+    return trainer
+
+
+def scoring_download(trainer, accuracy):
+    """Set the accuracy of the syncer's copy of the best model, which is evaluated after the training's last log."""
+
+    class Rescores(TrainerCallback):
+        def on_log(self, args, state, control, logs, **kwargs):
+            if "train_loss" in logs:
+                trainer.compute_metrics = lambda _: {"accuracy": accuracy}
+
+    trainer.add_callback(Rescores())
     return trainer
 
 
@@ -145,7 +160,7 @@ def test_better_model_after_a_restart_replaces_the_earlier_one(run):
     assert not list(own.glob("_best/*"))
 
 
-def test_best_model_survives_the_loss_of_every_disk(run, tmp_path, monkeypatch, caplog):
+def test_best_model_survives_the_loss_of_every_disk(run, tmp_path, monkeypatch):
     monkeypatch.setattr(Leader, "has_peers", True)  # Trainer then evaluates the global model.
     settings = {"mirror": str(tmp_path / "mirror"), "keep_checkpoints": 1, "rollback_window_seconds": 0}
     trained = run("lost")
@@ -163,16 +178,68 @@ def test_best_model_survives_the_loss_of_every_disk(run, tmp_path, monkeypatch, 
     shutil.rmtree(first.path)
     assert restore_if_empty(RunDirectory(tmp_path / "new host" / "run"), settings["mirror"])
     second = run("new host", may_extend=True, **settings)
-    second.train(selecting(second, [0.6]))
+    second.train(trainer := scoring_download(selecting(second, [0.6]), 0.9))
+    trainer.save_model()
     assert [one.value for one in best_of(second)] == [0.9]
     assert "rm -r" not in summary(second)
-    assert "cannot load the best model of the run" in caplog.text
-    assert "The syncer has kept the evaluated weights" in caplog.text
     assert "holds the evaluated weights" in summary(second)
-    (exported,) = exported_by(caplog.text)
-    for directory in (exported, second.directory.model):
+    for directory in (second.path / "out", second.directory.model):
         assert_equal(weights_in(directory), weights)
-        assert re.search("best evaluation: .*accuracy 0.9000", (directory / "README.md").read_text())
+    assert re.search("best evaluation: .*accuracy 0.9000", (second.directory.model / "README.md").read_text())
+
+
+def after_loss_of_best_machine(run, **arguments):
+    """Return a run whose best model only the syncer has, and a Trainer that finds a worse one."""
+    shutil.rmtree(crash_both(run(), [0.9]).parent)
+    second = run(link_timeout_seconds=1.0)
+    return second, selecting(second, [0.6], **arguments)
+
+
+@pytest.mark.parametrize(("accuracy", "is_better"), [(0.61, True), (0.6, False)])
+def test_best_model_of_a_lost_machine_is_saved_and_uploaded(run, hub, caplog, accuracy, is_better):  # noqa: F811
+    run, trainer = after_loss_of_best_machine(run, push_to_hub=True)
+    run.train(scoring_download(trainer, accuracy))
+    trainer.save_model()
+    ((_, uploaded),) = hub.uploads
+    for found in (uploaded, weights_in(run.path / "out")):
+        assert_equal(found, weights_in(run.directory.model if is_better else trainer.state.best_model_checkpoint))
+    assert "train_loss" in trainer.state.log_history[-1]
+    assert "cannot load" not in caplog.text
+
+
+def test_downloaded_best_model_has_its_buffers(run):
+    def counting(run, accuracies, **arguments):
+        trainer = selecting(run, accuracies, **arguments)
+        trainer.model.register_buffer("count", torch.zeros(()))
+        trainer.model.register_forward_pre_hook(lambda model, _: model.count.add_(model.training) and None)
+        return trainer
+
+    first = run()
+    first.train(counting(first, [0.9], max_steps=2))
+    shutil.rmtree(first.path / "out")
+    second = run(may_extend=True)
+    second.train(trainer := scoring_download(counting(second, [0.6], max_steps=6), 0.9))
+    assert trainer.model.count == 2
+    assert_equal(trainer.model.state_dict(), weights_in(second.directory.model))
+
+
+@pytest.mark.parametrize("failure", ["link breaks", "model is gone"])
+def test_script_does_not_continue_if_the_download_of_the_best_model_fails(run, monkeypatch, failure):
+    def fail_at_second_part(catalog, request):
+        if request.fragment_index == 0:
+            return read_part(catalog, request)
+        return run.hub.drop(0, "the network failed") if failure == "link breaks" else None
+
+    monkeypatch.setattr("hf_diloco.syncer.learners.score_reports.read_part", fail_at_second_part)
+    run, trainer = after_loss_of_best_machine(run)
+    run.thread.start()
+    with pytest.raises(IncompleteResultError, match=r"Use RUN_DIR/model.*accuracy 0\.9") as raised:
+        trainer.train()
+    run.thread.join(DEADLINE_SECONDS)
+    assert_equal(trainer.model.state_dict(), weights_in(trainer.state.best_model_checkpoint))
+    (exported,) = exported_by(str(raised.value))
+    assert_equal(weights_in(exported), weights_in(run.directory.model))
+    assert re.search("best evaluation: .*accuracy 0.9000", (exported / "README.md").read_text())
 
 
 @pytest.mark.parametrize("appears_late", [False, True])
@@ -207,9 +274,10 @@ def test_learner_names_a_better_model_that_another_one_saves_elsewhere(tmp_path,
     checkpoint = tmp_path / output_dir / "learner-1" / "checkpoint-2"
     checkpoint.mkdir(parents=True)
     best = BestModel(cost=-0.9, checkpoint=str(checkpoint), description="accuracy 0.9")
-    trainer = Mock(args=Mock(output_dir=str(tmp_path / "out" / "learner-0")))
-    member = Mock(learner=Mock(Leader, reports=Mock(best_model=best)))
-    BestCheckpoint(trainer).warn_of_better_model(member)
+    trainer = Mock(args=Mock(output_dir=str(tmp_path / "out" / "learner-0")), state=Mock(best_metric=None))
+    reports = Mock(best_model=best, can_download_best=False)
+    member = Mock(learner=Mock(Leader, reports=reports), data=Mock(gather=lambda own: [own]))
+    assert BestCheckpoint(trainer).to_download(member) is None
     assert ("cannot load the best model of the run: accuracy 0.9" in caplog.text) == warns
 
 
@@ -230,7 +298,7 @@ def test_extension_keeps_the_exact_final_model_unless_a_callback_has_edited_it(r
 
 
 @pytest.mark.parametrize("deleted", ["_gone-back", "_best"])
-def test_script_ends_with_a_model_after_a_cleanup(run, deleted, caplog):
+def test_script_ends_with_a_model_after_a_cleanup(run, deleted):
     best = crash_both(run(), [0.9])
     weights = weights_in(best)
     second = run()
@@ -241,8 +309,7 @@ def test_script_ends_with_a_model_after_a_cleanup(run, deleted, caplog):
             shutil.rmtree(path, ignore_errors=True)
 
     second.train(trainer := selecting(second, [], AtStep(2, clean_up)))
-    assert_equal(trainer.model.state_dict(), second.syncer.model()[0] if is_lost else weights)
-    assert len(exported_by(caplog.text)) == is_lost
+    assert_equal(trainer.model.state_dict(), weights_in(second.directory.model) if is_lost else weights)
 
 
 def test_other_metric_begins_a_new_selection_and_keeps_the_earlier_model(run, caplog):

@@ -352,6 +352,8 @@ class TrainerAdapter:
             self._console.complete()
         has_loaded_best = self._session.has_loaded_best
         member.shutdown.keep_global(self.trainer.state.best_model_checkpoint if has_loaded_best else None)
+        if not member.stop_requested:
+            has_loaded_best |= self._evaluations.load_best_of_run(member, has_checkpoint=has_loaded_best)
         if member.stop_requested:
             self._exit_preempted(after=self._callback())
         self._evaluations.end(member)
@@ -370,6 +372,11 @@ class TrainerAdapter:
             control = original(*args, **kwargs)
             if self.member is not None and session.last_step.awaits_train_end:
                 session.last_step.after_train_end()
+        if best := self._evaluations.missing_best:
+            raise IncompleteResultError(
+                "The best model of the run could not be downloaded from the syncer, and the script would continue "
+                f"with a worse one. Use RUN_DIR/model. The best model has {best.description}"
+            )
         if session.last_step.must_raise:
             trainer.save_model(_internal_call=True)  # The script's own save will not be reached.
             raise IncompleteResultError(

@@ -9,6 +9,7 @@ patience.
 """
 
 import contextlib
+import logging
 import os
 import weakref
 from collections.abc import Callable, Mapping
@@ -27,7 +28,9 @@ from hf_diloco.integrations.trainer.saving.checkpoints import keep_best
 from hf_diloco.integrations.trainer.saving.directories import read_state
 from hf_diloco.integrations.trainer.stage import EvaluationStage, metric_name
 from hf_diloco.learner.leader import Leader
-from hf_diloco.protocol.messages import EvaluationBegins, Score, ScriptEvaluated
+from hf_diloco.protocol.messages import BestModel, EvaluationBegins, Score, ScriptEvaluated
+
+logger = logging.getLogger(__name__)
 
 OF_GLOBAL_MODEL = "eval_of_global_model"  # in evaluation logs
 _PREFIX = "eval_global"  # of the metrics for --eval-every
@@ -54,6 +57,8 @@ class Evaluations:
         self._is_best_global = True  # a checkpoint's best model was chosen by the same rule
         self.last_saved: tuple[int, float | None] = -1, None  # the step and best metric of the last checkpoint
         self._best = BestCheckpoint(trainer)
+        self._downloaded_score: float | None = None  # of the run's best model, if that has replaced the checkpoint
+        self.missing_best: BestModel | None = None  # It could not be downloaded.
         self._latest: Score | None = None
         self._final: tuple[FinalLoss, weakref.ref[Any]] | None = None  # with its model, until the script evaluates
         # Trainer's step and best metric when it took that evaluation.
@@ -81,22 +86,62 @@ class Evaluations:
         if self._best.score is not None and self._best.score != previous:
             self._is_best_global = self._best.score.model != "local"
 
+    def load_best_of_run(self, member: Membership, *, has_checkpoint: bool) -> bool:
+        """Load the syncer's best model if it beats Trainer's, and return whether it does. Call this on all ranks."""
+        best = self._best.to_download(member) if self._trainer.args.load_best_model_at_end else None
+        if best is None:
+            return False
+        logger.info("%s downloads the best model of the run", member)
+        download = None
+        if isinstance(member.learner, Leader):
+            download = partial(member.learner.reports.download_best, best.digest, member.shutdown.interrupted)
+        if not member.learner.load_downloaded(download):
+            self.missing_best = best
+            return False
+        score: float | None = best.cost
+        # The syncer's copy can be a few merges away from the weights that were scored, so it may be the worse one.
+        if any(member.data.gather(has_checkpoint)):
+            score, own = member.data.gather((self._measure_score(), self._checkpoint_score))[0]
+            if score is None or (own is not None and own <= score):
+                logger.info("%s keeps its own best checkpoint, because the syncer's copy scores no better", member)
+                if has_checkpoint:
+                    self._trainer._load_best_model()
+                return False
+        self._downloaded_score = score
+        return True
+
+    def _measure_score(self) -> float | None:
+        trainer = self._trainer
+        with (
+            contextlib.suppress(EvaluationAborted),
+            temporarily(self, "is_swapped", True),
+            temporarily(trainer.state, "log_history", []),  # The model card lists these evaluations by their step.
+            _without_early_stopping(trainer),
+        ):
+            metric = finite(trainer.evaluate().get(f"eval_{metric_name(trainer.args)}"))
+            return None if metric is None else _score(trainer.args, metric)
+        return None
+
     def end(self, member: Membership) -> None:
-        """Tell the user if the syncer has a better model than the one that Trainer has loaded."""
-        if self._trainer.args.load_best_model_at_end:
-            self._best.warn_of_better_model(member)
+        """Prepare to report an evaluation that follows the training."""
         if isinstance(member.learner, Leader) and member.learner.reports.outlives_learner and member.holds_global:
             self._final = FinalLoss(member, member.learner.reports), weakref.ref(self._trainer.model)
 
     @property
     def best_score(self) -> float | None:
-        """The score of the best checkpoint (lower is better), or None if there is none or it has local parameters."""
+        """The score of the best model (lower is better), or None if there is none or it has local parameters."""
+        if self._downloaded_score is not None:
+            return self._downloaded_score
+        return self._checkpoint_score if self._is_best_global else None
+
+    @property
+    def _checkpoint_score(self) -> float | None:
         state = self._trainer.state
         metric = state.best_metric
         if state.best_model_checkpoint and not _is_best_saved(state):
             # A checkpoint becomes the best one when it is saved, so it records its own metric.
             metric = read_state(Path(state.best_model_checkpoint)).get("best_metric")
-        return _score(self._trainer.args, metric) if metric is not None and self._is_best_global else None
+        return _score(self._trainer.args, metric) if metric is not None else None
 
     def log_save_evaluate(self, member: Membership, original: Callable[[], Any]) -> None:
         """Call ``_maybe_log_save_evaluate``, swapping in the global parameters if Trainer selects a best model."""

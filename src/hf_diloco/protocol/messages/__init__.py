@@ -28,7 +28,7 @@ Message = (
     | SendValues | OfferBase | SupplyFragment | SupplyFile | Supplied
     | SupplyAuxiliary | NeedAuxiliary | AuxiliaryChanged | AuxiliaryUpdate | AuxiliaryReceived | Amended
     | Progress | Alive | SetSchedule | ScheduleApplied | Evaluate | Evaluated | TrainUntil
-    | EvaluationBegins | ScriptEvaluated | BestModel | ScriptWarning | Waiting | Notice
+    | EvaluationBegins | ScriptEvaluated | BestModel | NeedBestPart | BestPart | ScriptWarning | Waiting | Notice
     | Ask | Update | UpdateRefused | WasReset | RoundClosed | Publication | Applied | NeedFull
     | DataReport | DataRequest | DataLease | TrainedExamples
     | MayEnd | AllMerged | Leaving | Goodbye | Stop | Suspend | Stay | Staying | Released

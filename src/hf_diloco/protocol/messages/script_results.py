@@ -88,6 +88,20 @@ class BestModel:
     cost: float  # This is the script's metric, with the sign that makes lower values better.
     checkpoint: str  # A learner that has not failed holds the model at this path. It is empty otherwise.
     description: str  # This includes the command that exports the model.
+    digest: str = ""  # It identifies the syncer's copy. It is empty if there is none, or if the final model is best.
+
+
+@dataclass(frozen=True, kw_only=True)
+class NeedBestPart:
+    """Asks for a part of the syncer's copy of a :class:`BestModel`. A learner sends it after its goodbye."""
+
+    digest: str
+    fragment_index: int | None  # None stands for the buffers and frozen parameters that training has changed.
+
+
+@dataclass(frozen=True, kw_only=True)
+class BestPart:
+    """Carries a fragment in fp32, or that other state in safetensors format. It has no payload if the model is gone."""
 
 
 @dataclass(frozen=True, kw_only=True)

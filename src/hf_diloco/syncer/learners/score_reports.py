@@ -13,6 +13,7 @@ from hf_diloco.storage import events
 from hf_diloco.storage.catalog.catalog import Catalog, Offer
 from hf_diloco.storage.catalog.scores import ScriptScore
 from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.export.best_parts import read_part
 from hf_diloco.syncer.status.offers import kept_model
 from hf_diloco.syncer.status.scores import describe_best
 
@@ -69,6 +70,8 @@ class ScoreReports:
             self._catalog.end_evaluation(learner_id)
         elif isinstance(message, ms.ScriptEvaluated):
             self._record_report(learner_id, message)
+        elif isinstance(message, ms.NeedBestPart) and learner_id in self._deadlines:
+            self._links.send([learner_id], ms.BestPart(), read_part(self._catalog, message))
         elif isinstance(message, ms.ScriptWarning):
             self._catalog.update(self._catalog.scores.with_warning(message.text))
         elif learner_id in self._deadlines or (isinstance(message, ms.Goodbye) and message.will_evaluate):
@@ -109,7 +112,10 @@ class ScoreReports:
         has_failed = holder is None or holder.connection is Connection.ABSENT
         description = "\n".join(describe_best(best, kept_model(offer, self._catalog), self._run_dir))
         message = ms.BestModel(
-            cost=best.cost, checkpoint="" if has_failed else best.checkpoint, description=description
+            cost=best.cost,
+            checkpoint="" if has_failed else best.checkpoint,
+            description=description,
+            digest=offer.checkpoint.weights.digest if offer.checkpoint and best.model != "final" else "",
         )
         for learner_id, stage in self._stages.items():
             if stage == best.stage and message != self._announced.get(learner_id):
@@ -162,7 +168,7 @@ class ScoreReports:
                 self._tape.record(event, durable=True)
         if just_evaluated:  # An evaluation of other weights for --eval-every goes on.
             self._catalog.end_evaluation(learner_id, just_evaluated)
-        if report.latest and report.latest.model == "final":
+        if report.latest and report.latest.model == "final" and not report.loads_best:  # else it may need that model
             self.forget(learner_id)
 
     def _enter_stage(self, learner_id: int, report: ms.ScriptEvaluated) -> str:

@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Iterator
 from fnmatch import fnmatch
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import SaveStrategy
@@ -87,10 +87,17 @@ class BestCheckpoint:
         if is_lost or is_outdone:
             self.restore(member, stage)
 
-    def warn_of_better_model(self, member: Membership) -> None:
-        """Say how to get the run's best model, if it will not be in ``output_dir``."""
-        if better := self._better_model(member):
-            logger.warning("%s cannot load the best model of the run: %s", member, better.description)
+    def to_download(self, member: Membership) -> BestModel | None:
+        """Return the run's best model if this learner must download it. If it cannot, say how to get that model."""
+        better = self._better_model(member)
+        if better and isinstance(member.learner, Leader):
+            args, metric = self._trainer.args, self._trainer.state.best_metric
+            # With save_steps > eval_steps, the script has chosen not to keep some of its own models.
+            is_own = metric is not None and better.cost == (-metric if args.greater_is_better else metric)
+            if is_own or not member.learner.reports.can_download_best:
+                logger.warning("%s cannot load the best model of the run: %s", member, better.description)
+                better = None
+        return cast(BestModel | None, member.data.gather(better)[0])
 
     def _better_model(self, member: Membership) -> BestModel | None:
         best = member.learner.reports.best_model if isinstance(member.learner, Leader) else None

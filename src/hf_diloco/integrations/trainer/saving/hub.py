@@ -2,9 +2,9 @@
 
 An upload leaves out the user's own directories in `output_dir`.
 
-With `load_best_model_at_end=True`, the uploading learner takes the best model that any learner has saved to the same
-`output_dir`. This also applies after early stopping. The model card lists the evaluations of the learner that
-uploads, even if another learner found that model.
+With `load_best_model_at_end=True`, the uploading learner has loaded the run's best model, or takes it from a learner
+with the same `output_dir`. This also applies after early stopping. The model card lists the evaluations of the learner
+that uploads, even if another learner found that model.
 
 At the end of the run, the syncer chooses the learner that uploads, also if the scripts have stopped early. It
 prefers the one that has the best checkpoint. Nothing is uploaded if that learner fails. A learner with a better model

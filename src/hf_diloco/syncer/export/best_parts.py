@@ -1,0 +1,31 @@
+"""Reads the run's best model for a learner that has finished, and whose script ends with that model."""
+
+import logging
+
+import torch
+from torch import Tensor
+
+from hf_diloco.core.packing import pack_tensors
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.protocol import messages as ms
+from hf_diloco.storage.catalog.catalog import Catalog
+from hf_diloco.storage.checkpoint import load_tensors, read_meta
+from hf_diloco.storage.fragment_files import fragment_path
+from hf_diloco.storage.global_model.auxiliary import of_model
+
+logger = logging.getLogger(__name__)
+
+
+def read_part(catalog: Catalog, request: ms.NeedBestPart) -> Tensor | None:
+    """Return the payload of a ``BestPart``, or None if the syncer no longer has that model."""
+    path = next((one.path for one in catalog.stored if one.weights.digest == request.digest), None)
+    if path is None:
+        return None
+    try:
+        if request.fragment_index is not None:
+            return load_tensors(fragment_path(path, request.fragment_index))["published"].view(torch.uint8)
+        has_changed = read_meta(path).get("has_changed_constants")
+        return pack_tensors(of_model(load_tensors(path / "changed.safetensors")) if has_changed else {})
+    except DiLoCoError as error:
+        logger.warning("[syncer] A learner cannot get the best model: %s", error)
+        return None
