@@ -1,9 +1,11 @@
 """Tests that the exported model, loaded with the usual loader, behaves like the output of save_model()."""
 
 import tempfile
+import uuid
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import peft
 import pytest
 import torch
@@ -224,14 +226,29 @@ def test_sentence_module_gets_its_trained_weights_in_the_file_that_it_writes(tmp
 
 
 @pytest.mark.long
-def test_sentence_module_whose_file_is_no_state_dict_is_refused_until_it_saves_one(tmp_path):
-    model = sentence_model_with_head(lambda head, directory: torch.save(head.linear.weight, directory / "head.pt"))
-    with pytest.raises(UnsupportedError, match=r"Head.*head\.pt.*save_torch_weights"):
+@pytest.mark.parametrize(
+    ("name", "write"),
+    [
+        ("head.pt", lambda weight, path: torch.save(weight, path)),
+        ("head.npy", lambda weight, path: np.save(path, weight.detach().numpy())),
+        ("head.json", lambda weight, path: path.write_text(str(weight.tolist()))),
+    ],
+)
+def test_sentence_module_whose_file_is_no_state_dict_is_refused_until_it_saves_one(tmp_path, name, write):
+    model = sentence_model_with_head(lambda head, directory: write(head.linear.weight, directory / name))
+    weight = model[1].linear.weight.detach().clone()
+    with pytest.raises(UnsupportedError, match=f"Head.*1_Head/{name}.*save_torch_weights"):
         model_files(ModelParameters(model))
+    assert torch.equal(model[1].linear.weight, weight)
     model[1].requires_grad_(False)
     model_files(ModelParameters(model))
 
-    model = sentence_model_with_head(lambda head, directory: head.save_torch_weights(str(directory)))
+    def save_with_other_files(head, directory):
+        head.save_torch_weights(str(directory))
+        np.save(directory / "labels.npy", np.arange(3))
+        (directory / "id.txt").write_text(uuid.uuid4().hex)
+
+    model = sentence_model_with_head(save_with_other_files)
     out = export(model, tmp_path / "out")
     torch.testing.assert_close(load_file(f"{out}/1_Head/model.safetensors"), model[1].state_dict())
 

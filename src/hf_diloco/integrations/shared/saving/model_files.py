@@ -25,7 +25,11 @@ from hf_diloco.integrations.shared.saving.diffusers_model import (
 )
 from hf_diloco.integrations.shared.saving.preprocessors import find_preprocessors
 from hf_diloco.integrations.shared.saving.saves import unguarded
-from hf_diloco.integrations.shared.saving.sentence_model import is_sentence_model, save_without_weights
+from hf_diloco.integrations.shared.saving.sentence_model import (
+    check_custom_modules,
+    is_sentence_model,
+    save_without_weights,
+)
 from hf_diloco.learner.model.adapters import adapter_file_names, adapter_name, injected_adapter
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.processes import lifecycle
@@ -42,6 +46,8 @@ def model_files(parameters: ModelParameters, processing_class: Any = None) -> di
 
     A tokenizer or processor that ``processing_class`` lacks is looked up in the variables of the calling script.
     """
+    if is_sentence_model(parameters.model):
+        check_custom_modules(parameters.model, lambda: _collect(parameters, []))
     # Sentence Transformers saves its own tokenizers; diffusers keeps a pipeline's tokenizer in a separate directory.
     if is_sentence_model(parameters.model) or is_diffusers_model(parameters.model):
         return _collect(parameters, [])

@@ -1,6 +1,6 @@
 """Saves a Sentence Transformers model without its weights, and records the paths of the omitted weight files."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -11,9 +11,11 @@ import torch
 from safetensors import safe_open
 from torch import nn
 
-from hf_diloco.core.model_notes import TORCH_SAVE_ENDINGS, WEIGHT_ENDINGS, ModelPart
+from hf_diloco.core.model_notes import TORCH_SAVE_ENDINGS, WEIGHT_ENDINGS, ModelNotes, ModelPart
 from hf_diloco.errors import UnsupportedError
+from hf_diloco.integrations.shared.overrides import temporarily
 from hf_diloco.learner.model.adapters import adapter_file_names
+from hf_diloco.learner.model.stored import is_plain
 
 
 def is_sentence_model(model: nn.Module) -> bool:
@@ -35,17 +37,12 @@ def save_without_weights(model: Any, root: Path, save_config: Callable[[Any, Pat
 
     Returns:
         A ``ModelPart`` for each submodule that has weights.
-
-    Raises:
-        UnsupportedError: A module saves trained weights in a form that the syncer cannot write.
     """
     parts: list[ModelPart] = []
-    exported: set[nn.Parameter] = set()
 
     def record(name: str, path: str, **fields: Any) -> None:
         directory = "/".join(Path(path).relative_to(root).parts)
         parts.append(ModelPart(directory=directory, prefix=f"{name}.".replace("_orig_mod.", ""), **fields))
-        exported.update(model.get_submodule(name).parameters())
 
     def save_pretrained(name: str, module: nn.Module, path: str, **_: Any) -> None:
         save_config(module, Path(path))
@@ -64,13 +61,6 @@ def save_without_weights(model: Any, root: Path, save_config: Callable[[Any, Pat
             if _holds_state_dict(file, module):
                 file.unlink()
                 record(name, str(file.parent), is_pretrained=False, weights_name=file.name)
-        lacks_weights = any(one.requires_grad and one not in exported for one in module.parameters())
-        if lacks_weights and (others := _weight_files(Path(path))):
-            raise UnsupportedError(
-                f"The module {type(module).__name__} saves {others[0].name}, which is not its state dict, so "
-                "RUN_DIR/model would lack its trained weights. In its `save` method, call "
-                "self.save_torch_weights(output_path), and in `load`, call load_torch_weights."
-            )
 
     with ExitStack() as stack:
         for name, module in list(model.named_modules())[1:]:
@@ -84,6 +74,34 @@ def save_without_weights(model: Any, root: Path, save_config: Callable[[Any, Pat
                 stack.enter_context(patch.multiple(module, create=True, **methods))
         model.save_pretrained(str(root), create_model_card=False)
     return tuple(parts)
+
+
+def check_custom_modules(model: nn.Module, collect: Callable[[], Mapping[str, bytes]]) -> None:
+    """Raise ``UnsupportedError`` if a file that ``collect`` returns depends on a custom module's trained weights.
+
+    The syncer writes only state dicts, and copies all other files as they are. This changes the weights for a moment,
+    so call it before joining the run.
+    """
+    for prefix, module in model.named_modules():
+        if not hasattr(type(module), "save") or type(module).__module__.startswith("sentence_transformers."):
+            continue
+        files, repeated = collect(), collect()
+        notes = ModelNotes.of(files)
+        pretrained = tuple(part.prefix for part in notes.parts if part.is_pretrained)  # too large to copy
+        with ExitStack() as stack:
+            for name, weight in module.named_parameters(prefix):
+                is_pretrained = name.replace("_orig_mod.", "").startswith(pretrained)
+                if weight.requires_grad and is_plain(weight) and not is_pretrained:
+                    stack.enter_context(temporarily(weight, "data", weight.data + 1))
+            changed = collect()
+        # A file that differs anyway, for example by a timestamp, is judged by its name.
+        names = [name for name in files if files[name] == repeated.get(name) or name.endswith(WEIGHT_ENDINGS)]
+        if stale := [notes.paths.get(name, name) for name in names if files[name] != changed.get(name)]:
+            raise UnsupportedError(
+                f"The module {type(module).__name__} saves its weights in {stale[0]}, which is not its state dict, so "
+                "RUN_DIR/model would lack their training. In its `save` method, call "
+                "self.save_torch_weights(output_path), and in `load`, call load_torch_weights."
+            )
 
 
 def _weight_files(directory: Path) -> list[Path]:
