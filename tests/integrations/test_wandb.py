@@ -1,13 +1,13 @@
 """Tests for offline Weights & Biases logging, with one W&B run per learner in a shared group."""
 
 import os
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from test_trainer_details import METRICS
 from trainers import Run
 
-from hf_diloco.integrations.shared.tracker_runs import prepare_trackers
+from hf_diloco.integrations.shared.tracker_runs import prepare_trackers, rename_started_run
 
 pytestmark = pytest.mark.long
 
@@ -18,7 +18,8 @@ def wandb(tmp_path):
     settings = {"MODE": "offline", "DIR": str(tmp_path), "SILENT": "true", "ERROR_REPORTING": "false"}
     settings |= {"X_DISABLE_STATS": "true", "X_DISABLE_META": "true"}
     with patch.dict(os.environ, {f"WANDB_{name}": value for name, value in settings.items()}):
-        yield wandb
+        with patch.object(wandb, "init", wandb.init):
+            yield wandb
         wandb.finish()
         wandb.teardown()
 
@@ -34,12 +35,27 @@ def test_wandb_logs_metrics_and_run_names(tmp_path, wandb):
         run.syncer.stop()
 
 
-@pytest.mark.parametrize("own_id", [None, "fixed"])
+@pytest.mark.parametrize("own_id", [None, "fixed", "fixed-learner-0"])
 def test_run_that_the_script_starts_belongs_to_one_learner(run, wandb, caplog, own_id):
-    os.environ["WANDB_RUN_ID"] = "job17"
-    prepare_trackers("0")
+    os.environ |= {"WANDB_RUN_ID": "job17", "HF_DILOCO_LEARNER_ID": "0"}
+    prepare_trackers()
     tracked = wandb.init(name="first", id=own_id)
     run = run(expected_learners=1)
     run.train(run.trainer(0, max_steps=2, report_to="wandb"))
-    assert (tracked.id, tracked.name, tracked.group) == (own_id or "job17-learner-0", "first-learner-0", "job17")
-    assert ("overwrite each other's metrics" in caplog.text) == bool(own_id)
+    assert tracked.id == ("fixed-learner-0" if own_id else "job17-learner-0")
+    assert (tracked.name, tracked.group) == ("first-learner-0", "job17")
+    assert "overwrite each other's metrics" not in caplog.text
+
+
+def test_learner_may_resume_a_fixed_id_that_only_plain_training_has_used(wandb):
+    os.environ["HF_DILOCO_LEARNER_ID"] = "3"
+    wandb.init = init = Mock()
+    prepare_trackers()
+    wandb.init(id="fixed", resume="must")
+    init.assert_called_once_with(id="fixed-learner-3", resume="allow")
+
+
+def test_fixed_id_that_precedes_the_learner_is_reported(wandb, caplog):
+    wandb.init(id="fixed")
+    rename_started_run(0)
+    assert "overwrite each other's metrics" in caplog.text

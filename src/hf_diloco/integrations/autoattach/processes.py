@@ -21,8 +21,7 @@ def begin_rank(target: Target) -> None:
         os.environ[NUM_RANKS] = os.environ["WORLD_SIZE"]
     if target.kind != "executable":  # an executable would never report its exit
         lifecycle.report(lifecycle.EventKind.STARTED)
-    if learner_id := os.environ.get("HF_DILOCO_LEARNER_ID"):
-        prepare_trackers(learner_id)
+    prepare_trackers()
     install_process_hooks()
 
 

@@ -32,7 +32,7 @@ from hf_diloco.integrations.shared.setup.joined import mark_joined
 from hf_diloco.integrations.shared.setup.rank_store import is_first_rank
 from hf_diloco.integrations.shared.setup.run_date import stop_asking_for_date, use_run_date
 from hf_diloco.integrations.shared.shutdown import Shutdown
-from hf_diloco.integrations.shared.tracker_runs import rename_started_run
+from hf_diloco.integrations.shared.tracker_runs import prepare_trackers, rename_started_run
 from hf_diloco.integrations.shared.training_spec import describe_training
 from hf_diloco.learner.data.feed import DataFeed
 from hf_diloco.learner.description import JoiningScript
@@ -63,6 +63,7 @@ _HOW_TO_CONTINUE = (
 # A script that neither `launch` nor `join` has started prepares its data between this import and joining.
 if os.environ.get("HF_DILOCO_SYNCER"):
     use_run_date()
+    prepare_trackers()
 
 
 def check_token(plugin: DiLoCoPlugin) -> None:

@@ -5,6 +5,11 @@ import logging
 import os
 import re
 import sys
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any
+
+from wrapt import register_post_import_hook
 
 logger = logging.getLogger(__name__)
 
@@ -24,11 +29,30 @@ def separate_run_ids(learner_id: int | str | None) -> None:
             os.environ[variable] = learner_name(run_id, learner_id)
 
 
-def prepare_trackers(learner_id: str) -> None:
-    """Set the trackers' variables before the script runs, because it may call ``wandb.init`` itself."""
+def prepare_trackers() -> None:
+    """Separate the learners' runs before the script starts one, because it may call ``wandb.init`` itself."""
+    if not (learner_id := os.environ.get("HF_DILOCO_LEARNER_ID")):
+        return
     if run_id := os.environ.get("WANDB_RUN_ID"):
         os.environ.setdefault("WANDB_RUN_GROUP", run_id)
     separate_run_ids(learner_id)
+    register_post_import_hook(partial(_patch_wandb, learner_id), "wandb")
+
+
+def _patch_wandb(learner_id: str, module: Any) -> None:
+    if hasattr(module, "init"):  # A directory of W&B's logs can also be imported under this name.
+        module.init = wraps(module.init)(partial(_init_wandb, module.init, learner_id))
+
+
+def _init_wandb(original: Callable[..., Any], learner_id: str, *args: Any, **options: Any) -> Any:
+    """Call ``wandb.init`` with the learner's variant of a fixed id."""
+    separate_run_ids(learner_id)  # The script may have set the variable itself.
+    run_id = options.get("id")
+    if isinstance(run_id, str) and run_id != learner_name(run_id, learner_id):
+        options["id"] = learner_name(run_id, learner_id)
+        if options.get("resume") == "must":  # The run of that id may not exist yet.
+            options["resume"] = "allow"
+    return original(*args, **options)
 
 
 def rename_started_run(learner_id: int | None) -> None:
