@@ -1,6 +1,7 @@
 """Tests for multi-rank Trainers: parameter consistency, and preemption or failure of a single rank."""
 
 import json
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -112,6 +113,13 @@ def test_single_learner_matches_plain_training(start_run: Any, tmp_path: Path, k
     assert min(merges.count(index) for index in range(6)) >= 3
     (account,) = run.status()["learners"]
     assert account["tokens_merged"] == account["tokens_trained"] == 60 * (2 if launcher else 1) * 2 * 32
+
+
+def test_zero_clips_like_one_combined_batch(tmp_path: Path) -> None:
+    skip_without_deepspeed("zero")
+    command = [sys.executable, SCRIPT.with_name("ranks.py"), 2, SCRIPT.with_name("clip_with_zero.py")]
+    process = Process(command, tmp_path / "log.txt", {"DS_ACCELERATOR": "cpu"})
+    assert process.wait() == 0, process.tail()
 
 
 def flat(values: dict[str, torch.Tensor]) -> torch.Tensor:

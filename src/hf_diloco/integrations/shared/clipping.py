@@ -12,7 +12,7 @@ from torch.nn.utils import clip_grads_with_norm_, get_total_norm
 
 from hf_diloco.algorithm.clipping import CombinedClipping
 from hf_diloco.integrations.shared.overrides import Hooks
-from hf_diloco.learner.optimizer.weight_decay import normalizes_gradients
+from hf_diloco.learner.optimizer.weight_decay import can_correct_zero_clipping, normalizes_gradients, unwrap_optimizer
 from hf_diloco.learner.rank import Rank
 from hf_diloco.protocol.schedule import Schedule
 
@@ -24,7 +24,7 @@ class GradientClipping:
     """Corrects the gradients after ``accelerator.clip_grad_norm_``. The norm that the script sees is unchanged.
 
     This lengthens most gradients, so it is limited to optimizers whose step does not grow with them. DeepSpeed clips
-    inside its own step, and leaves no gradients to correct.
+    inside its own step, so its gradients are corrected when it passes them to the optimizer that it wraps.
 
     Args:
         accelerator: The script's accelerator, if it has one.
@@ -38,6 +38,9 @@ class GradientClipping:
         self._parts: dict[int, CombinedClipping] = defaultdict(CombinedClipping)  # by the id of their first parameter
         if accelerator is not None and normalizes_gradients(optimizer):
             hooks.override(accelerator, "clip_grad_norm_", self._clip)
+        if can_correct_zero_clipping(optimizer):
+            correction = _ZeroCorrection(optimizer, learner)
+            hooks.enter_context(unwrap_optimizer(optimizer).register_step_pre_hook(correction.before_step))
 
     def _clip(
         self, clip: Callable[..., Any], parameters: Tensor | Iterable[Tensor], max_norm: float, norm_type: float = 2
@@ -54,6 +57,26 @@ class GradientClipping:
             if history.begin_step(schedule.num_clipped_together):
                 _correct(weights, history, _whole(norm), max_norm, schedule)
         return norm
+
+
+class _ZeroCorrection:
+    """Corrects the clipped partitions of DeepSpeed, which takes one step of the wrapped optimizer for each of them."""
+
+    def __init__(self, zero: Any, learner: Rank) -> None:
+        self._zero = zero
+        self._learner = learner
+        self._combined = CombinedClipping()
+        self._norm: Any = None  # DeepSpeed creates a new one in each of its steps.
+        self._factor: Tensor | None = None
+
+    def before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        norm, num_learners = self._zero._global_grad_norm, self._learner.schedule.num_clipped_together
+        if norm is not self._norm:
+            self._norm = norm
+            if self._combined.begin_step(num_learners):
+                self._factor = self._combined.correction(torch.as_tensor(norm), self._zero.clip_grad, num_learners)
+        if self._factor is not None:
+            _scale([weight for group in optimizer.param_groups for weight in group["params"]], self._factor)
 
 
 class TrainerClipping:
@@ -108,9 +131,12 @@ def _whole(norm: Tensor) -> Tensor:
     return norm.full_tensor() if isinstance(norm, DTensor) else norm
 
 
-@torch.no_grad()
 def _correct(weights: list[Tensor], history: CombinedClipping, norm: Tensor, limit: float, schedule: Schedule) -> None:
-    factor = history.correction(norm, limit, schedule.num_clipped_together)
+    _scale(weights, history.correction(norm.detach(), limit, schedule.num_clipped_together))
+
+
+@torch.no_grad()
+def _scale(weights: list[Tensor], factor: Tensor) -> None:
     for weight in weights:
         gradient = weight.grad.to_local() if isinstance(weight.grad, DTensor) else weight.grad
         if gradient is not None:

@@ -26,7 +26,7 @@ from hf_diloco.learner.model.stored import Stored
 from hf_diloco.learner.model.subclasses import is_finite
 from hf_diloco.learner.optimizer.second_beta import restart_rescaling, resume_rescaling
 from hf_diloco.learner.optimizer.warm_up import MOST_STEPS, exempt_from_warm_up, has_optimizer_state, warm_up
-from hf_diloco.learner.optimizer.weight_decay import is_muon_group, parts_of
+from hf_diloco.learner.optimizer.weight_decay import can_correct_zero_clipping, is_muon_group, parts_of
 from hf_diloco.learner.ranks.agreement import Ranks
 from hf_diloco.protocol.schedule import Schedule
 
@@ -152,12 +152,13 @@ class OptimizerState:
 
     def _conditions_of(self, schedule: Schedule, max_norm: float) -> GradientConditions:
         batch_size = schedule.batch_share * (self.step_examples or self._ranks.size)
-
-        # ZeRO clips inside its own step, without regard to the other learners.
+        num_together = schedule.num_clipped_together
+        # ZeRO clips inside its own step, by its own limit.
         zero_limit = getattr(self._optimizers[0], "clip_grad", None)
         if isinstance(zero_limit, int | float):
-            return GradientConditions(batch_size, zero_limit if zero_limit > 0 else math.inf)
-        return GradientConditions(batch_size, max_norm * math.sqrt(schedule.num_clipped_together))
+            max_norm = zero_limit if zero_limit > 0 else math.inf
+            num_together = num_together if can_correct_zero_clipping(self._optimizers[0]) else 1
+        return GradientConditions(batch_size, max_norm * math.sqrt(num_together))
 
     def _adopt(self, summary: OptimizerSummary) -> None:
         """Write the summary into the state, if the optimizer has taken a step and the summary fits its gradients."""

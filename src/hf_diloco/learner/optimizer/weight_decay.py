@@ -5,11 +5,13 @@ AdamW divides the gradient by its root mean square, which is mostly noise. On 1/
 because it lengthens both alike. The same holds for Muon, which normalizes the singular values of the gradient.
 """
 
+import math
 from collections.abc import Callable
 from typing import Any
 
 from torch.optim import Optimizer
 
+from hf_diloco.learner.model.zero import has_rate_outside_step
 from hf_diloco.learner.optimizer.joint import JointOptimizer, members_of
 from hf_diloco.learner.optimizer.step_hooks import around_steps
 
@@ -49,6 +51,15 @@ def normalizes_gradients(optimizer: Any) -> bool:
         return all(map(normalizes_gradients, optimizer.members))
     groups = getattr(optimizer, "param_groups", ())
     return _is_muon(optimizer) or (bool(groups) and all("betas" in group or is_muon_group(group) for group in groups))
+
+
+def can_correct_zero_clipping(optimizer: Any) -> bool:
+    """Return whether DeepSpeed clips, and passes all its gradients to one optimizer like Adam."""
+    if not 0 < getattr(optimizer, "clip_grad", 0) < math.inf or has_rate_outside_step(optimizer):
+        return False
+    inner = unwrap_optimizer(optimizer)
+    # DeepSpeed has replaced the gradients of Muon with its updates by then.
+    return inner is not optimizer and normalizes_gradients(inner) and not uses_muon(inner)
 
 
 def uses_muon(optimizer: Any) -> bool:
