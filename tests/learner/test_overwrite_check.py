@@ -112,6 +112,27 @@ def test_overwriting_optimizer_is_detected(every):
     assert merges_are_undone(WritesBack, every=every, dtype=torch.bfloat16)
 
 
+@pytest.mark.parametrize("masks_before_step", [False, True])
+def test_pruning_mask_is_not_flagged(masks_before_step):
+    """Another learner keeps some weights that this one prunes, so each merge sets them again."""
+    weight, is_pruned = torch.zeros(128), torch.arange(128) < 8
+    (fragment,) = FragmentLayout.build({"weight": weight.shape}, 1).fragments
+    check = OverwriteCheck({"weight": weight})
+    verdicts = []
+    for step in range(60):
+        weight[is_pruned & masks_before_step] = 0
+        check.before_step()
+        weight += 1
+        weight[is_pruned & (not masks_before_step)] = 0
+        if (seen := check.after_step()) is not None:
+            verdicts.append(check.are_merges_reverted(seen))
+        if step % 6 == 0:
+            check.before_merge(fragment)
+            weight += 1 + 100 * is_pruned
+        check.after_merges()
+    assert verdicts == [False] * 10
+
+
 @pytest.mark.parametrize("num_steps_back", [0.75, 1, 1.5, 3])
 def test_merge_that_sets_a_learner_back_is_not_flagged(num_steps_back):
     """A restarted peer warms up, so each merge takes back some progress, which the next step makes again."""

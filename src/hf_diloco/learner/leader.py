@@ -135,6 +135,7 @@ class Leader(Rank):
         self._auxiliary_sender = AuxiliarySender(self.learner_id, self._exchange, parameters, has_summary=has_summary)
         self._exchange.file_lists = partial(file_lists, script.source) if script.source else None
         self._overwrite_check = OverwriteCheck(parameters.trainable)
+        self._scaling.before_step = self._overwrite_check.before_step
         self._origin = Origin()
         self._final_wait = WaitLog(self.learner_id)
 

@@ -5,11 +5,12 @@ import torch
 from safetensors.torch import load_file
 from test_distributed_data import learner, table
 from test_trainer_steps import AfterStep
+from torch.nn.utils.prune import l1_unstructured
 from trainers import DEADLINE_SECONDS, adapter
 from transformers import TrainerCallback
 
 from hf_diloco.core import auxiliary
-from hf_diloco.errors import DiLoCoError, IncompleteResultError
+from hf_diloco.errors import DiLoCoError, IncompleteResultError, UnsupportedError
 from hf_diloco.storage.saved_run import run_at_step
 from hf_diloco.syncer import service
 from hf_diloco.syncer.export.model_directory import export_checkpoint
@@ -129,6 +130,32 @@ def test_edit_after_the_last_step_is_saved_exactly(run, caplog, event, has_state
     for trainer in trainers:
         torch.testing.assert_close(exported(run), dict(trainer.model.state_dict()))
     assert WARNING not in caplog.text
+
+
+def test_weights_that_learners_prune_differently_come_from_one_of_them(run):
+    run = run(expected_learners=2)
+    trainers = [run.trainer(learner_id, max_steps=4) for learner_id in range(2)]
+    for row, trainer in enumerate(trainers):
+        at_last_step(trainer, lambda model, row=row: model.lm_head.weight.data[row].zero_())
+    run.train(*trainers)
+    assert any(torch.equal(exported(run)["lm_head.weight"], trainer.model.lm_head.weight) for trainer in trainers)
+
+
+def test_pruning_by_reparametrization_is_refused_until_it_precedes_the_training(run):
+    first = run()
+    trainer = learner(first, 0, table(16), max_steps=4)
+    AfterStep(trainer, lambda state: l1_unstructured(trainer.model.layers[0], "weight", 0.5))
+    first.thread.start()
+    with pytest.raises(UnsupportedError, match=r"'layers\.0\.weight' is no longer a parameter.*Prune before"):
+        trainer.train()
+    adapter(trainer).close()
+
+    second = run("second")
+    trainer = learner(second, 0, table(16), max_steps=4)
+    l1_unstructured(trainer.model.layers[0], "weight", 0.5)
+    second.train(trainer)
+    assert exported(second)["layers.0.weight_mask"].mean() == 0.5
+    torch.testing.assert_close(exported(second), dict(trainer.model.state_dict()))
 
 
 def test_last_edits_of_a_model_with_changing_buffers_are_saved_exactly(run):

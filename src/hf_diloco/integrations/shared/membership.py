@@ -303,7 +303,7 @@ class Membership:
             False if training should stop. :attr:`holds_global` then indicates whether the global model was loaded.
 
         Raises:
-            UnsupportedError: The updates cannot be merged, because no tokens were counted or frozen parameters changed.
+            UnsupportedError: The updates cannot be merged, because no tokens were counted or the parameters changed.
         """
         continues = self.record_step(loss=loss, is_last=False, was_skipped=was_skipped)
         if not continues:
@@ -320,7 +320,7 @@ class Membership:
         """
         count = Count(1, self.token_counter.skip_step()) if was_skipped else self.token_counter.end_step(wait=is_last)
         continues = True
-        self.parameters.check_frozen()
+        self.parameters.check_trainable()
         self._randomness.update()
         self._check_tokens(count, is_last)
         self._stop_vote.after_step()

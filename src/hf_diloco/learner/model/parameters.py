@@ -88,6 +88,12 @@ class ModelParameters:
         self.splits_sequences = splits_sequences()  # if so, each rank counts the tokens of its own part
         self._trainable = {name: of for name, of in stored.items() if of.tensor.requires_grad}
         self._frozen = {name: of for name, of in stored.items() if not of.tensor.requires_grad}
+        self._owners = [
+            (f"{_canonical(prefix)}.{name}".lstrip("."), module, name)
+            for prefix, module in self.model.named_modules()
+            for name, parameter in module.named_parameters(recurse=False)
+            if parameter.requires_grad
+        ]
         self.shapes = {name: of.shape for name, of in self._trainable.items()}
         if not any(math.prod(shape) for shape in self.shapes.values()):
             raise NoTrainableParametersError(
@@ -122,8 +128,15 @@ class ModelParameters:
                 module._rescale_layers()
                 module.training = was_training
 
-    def check_frozen(self) -> None:
-        """Raise ``UnsupportedError`` if a frozen parameter became trainable, since learners would diverge."""
+    def check_trainable(self) -> None:
+        """Raise ``UnsupportedError`` if the script has unfrozen a parameter, or has reparametrized a trained one."""
+        for full_name, module, name in self._owners:
+            if name not in module._parameters:
+                raise UnsupportedError(
+                    f"{full_name!r} is no longer a parameter, as after torch.nn.utils.prune. Each learner would have "
+                    "its own mask, and RUN_DIR/model would have none. Prune before the training begins, and start a "
+                    "new run. To prune in stages, use one run for each, and start it from the previous model."
+                )
         found = [name for name, of in self._frozen.items() if of.tensor.requires_grad]
         if found:
             raise UnsupportedError(

@@ -21,13 +21,15 @@ class OverwriteCheck:
     The weights are sampled before a merge, after it, and after the next two optimizer steps. The merge is considered
     reverted if the first step cancels more than half of the change, and the second shows that an ordinary step is too
     small for that. An ordinary step does cancel a merge that sets a learner back by about one step, as a peer that is
-    warming up does.
+    warming up does. Weights that are zero before or after the first step are left out, because a script's pruning mask
+    also cancels merges.
     """
 
     def __init__(self, trainable: Mapping[str, Tensor]) -> None:
         self._trainable = trainable
         self._values: Tensor | None = None  # the sample; None while no merge is being checked
         self._before = self._after = self._is_merged = torch.empty(0)
+        self._is_unmasked: Tensor | bool = True
         self._norms: list[Tensor] = []  # of the merge and of what the first step left of it, once that step is taken
         self._num_reverted = 0  # consecutive merges that were reverted
 
@@ -44,18 +46,24 @@ class OverwriteCheck:
         if self._values is not None:
             self._after = self._values.to(torch.float32, copy=True)
 
+    def before_step(self) -> None:
+        """Find the sampled weights that the script has set to zero since the merge."""
+        if self._values is not None and not self._norms:
+            self._is_unmasked = self._values != 0
+
     def after_step(self) -> Download | None:
         """Asynchronously measure a merge, what remained of it, and an ordinary step. Return them two steps after it."""
         if self._values is None:
             return None
         if not self._norms:
             merged = self._after - self._before
-            self._is_merged = merged != 0
-            self._norms = [merged.norm(), ((self._values.float() - self._before) * self._is_merged).norm()]
+            self._is_merged = (merged != 0) & (self._values != 0) & self._is_unmasked
+            left = self._values.float() - self._before
+            self._norms = [(merged * self._is_merged).norm(), (left * self._is_merged).norm()]
             self.after_merges()
             return None
         norms = [*self._norms, ((self._values.float() - self._after) * self._is_merged).norm()]
-        self._values, self._norms = None, []
+        self._values, self._norms, self._is_unmasked = None, [], True
         return Download(torch.stack(norms))
 
     def are_merges_reverted(self, seen: Download) -> bool:

@@ -49,12 +49,14 @@ class StepScaling:
         schedule: The latest schedule from the syncer, advanced by the steps since.
         learning_rate: The largest rate of the latest step, without the warm-up of a learner that joins late.
         script_rate: Limits a rate that the script sets itself.
+        before_step: Is called before each step.
     """
 
     def __init__(self, optimizer: Any) -> None:
         self.schedule = Schedule()
         self.learning_rate: float | None = None
         self.script_rate = ScriptRate()
+        self.before_step: Callable[[], None] = lambda: None
         self._members = [_Member(one, DampedRate(one), RaisedBeta(one)) for one in members_of(optimizer) or [None]]
         self._hooks = ExitStack()
         self._limit_factor = 1.0
@@ -94,6 +96,7 @@ class StepScaling:
     def _scale_rates(self, member: _Member) -> None:
         optimizer = member.optimizer
         if member is self._members[0]:  # One optimizer stands for the schedule of all.
+            self.before_step()
             self._limit_factor = self._limit_of(optimizer)
         if (factor := self.schedule.undamped_factor * self._limit_factor) != 1:
             change_rates(optimizer, lambda rate: rate * factor)

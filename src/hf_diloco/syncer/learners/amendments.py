@@ -11,6 +11,8 @@ Edited trained parameters are stored like frozen ones, and take precedence in an
 records them, so a run that is extended or branched continues without those edits.
 """
 
+from dataclasses import replace
+
 from torch import Tensor
 
 from hf_diloco import timebase as time
@@ -64,10 +66,13 @@ class Amendments:
                 raise MessageError(
                     f"its last callbacks changed {min(trained)!r}, but the syncer has rejected an earlier update of "
                     "this learner as faulty, so RUN_DIR/model does not get its change. A large edit during training, "
-                    "such as pruning, also looks like a fault. Use the model that the script saves"
+                    "such as pruning, also looks like a fault. Make such an edit before the training of a new run"
                 )
-            upload = Upload(learner_id, message, values, tokens[learner_id])
-            self._received.add(upload, tokens, step=0, sync_every=0)  # All amendments are equally recent.
+            # Like an oversized tensor, a trained one comes from one learner. A mean of two pruned ones is not pruned.
+            weights = {name: values.pop(name) for name in trained}
+            for part, content in ((message, values), (replace(message, is_oversized=True), weights)):
+                upload = Upload(learner_id, part, content, tokens[learner_id])
+                self._received.add(upload, tokens, step=0, sync_every=0)  # All amendments are equally recent.
             self._ledger.bytes_received += 0 if payload is None else payload.numel()
             self._senders.add(learner_id)
             self._links.send([learner_id], ms.AuxiliaryReceived())
