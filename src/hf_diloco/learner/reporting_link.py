@@ -24,6 +24,11 @@ logger = logging.getLogger(__name__)
 _POLL_SECONDS = 0.1
 
 
+def _in_order() -> Tensor:
+    """Return an empty payload, with which a message cannot overtake earlier ones."""
+    return torch.empty(0, dtype=torch.uint8, device="cpu")
+
+
 class ReportingLink:
     """A ``LearnerLink`` that repeats the latest report on each connection, and stays open for the last one.
 
@@ -70,7 +75,7 @@ class ReportingLink:
 
     def amend(self, values: Mapping[str, Tensor], interrupted: Callable[[], bool]) -> bool:
         """Upload changed tensors after the goodbye, and return whether they are saved. Without any, do not wait."""
-        is_saved, nothing = True, torch.empty(0, dtype=torch.uint8, device="cpu")
+        is_saved, nothing = True, _in_order()
         if values:
             logger.info(
                 "The last callbacks have changed %d tensors. Waiting until all learners have finished and "
@@ -99,11 +104,11 @@ class ReportingLink:
     def download_best(self, digest: str, interrupted: Callable[[], bool], fragment_index: int | None) -> Tensor | None:
         """Return the payload of a ``BestPart``, or None if it does not arrive."""
         request = ms.NeedBestPart(digest=digest, fragment_index=fragment_index)
-        answer = self._ask(request, None, ms.BestPart, interrupted)
+        answer = self._ask(request, _in_order(), ms.BestPart, interrupted)
         return None if answer is None else answer.payload
 
     def _ask(
-        self, message: ms.Message, payload: Tensor | None, answer: type[ms.Message], interrupted: Callable[[], bool]
+        self, message: ms.Message, payload: Tensor, answer: type[ms.Message], interrupted: Callable[[], bool]
     ) -> Received | None:
         """Send a message and return a copy of its answer. The threads of the exchange have ended, so none takes it."""
         if not self._stays_open:
