@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import torch.distributed as dist
+from safetensors.torch import load_file
 from train_layouts import RANK, Run, distance, full_parameters, make_data, make_model, plugin
 from transformers import PreTrainedModel, Trainer, TrainingArguments
 
@@ -20,7 +21,8 @@ LAYOUTS = {"ddp": {}, "fsdp2": {"fsdp": True, "fsdp_config": {"version": 2, "sta
 def train(directory, layout, max_steps, best_accuracy, learner_id=0):
     """Train until the run has ``max_steps``, and return the best metric and the parameters. The first step is best."""
     if RANK == 0:
-        run = Run(directory, may_extend=True, start_timeout_seconds=0, finish_wait_seconds=0, link_timeout_seconds=0.1)
+        impatient = {"link_timeout_seconds": 0.1} if learner_id else {}  # Learner 0 does not return.
+        run = Run(directory, may_extend=True, start_timeout_seconds=0, finish_wait_seconds=0, **impatient)
         run.thread.start()
     arguments = TrainingArguments(
         directory / f"node-{RANK}", save_on_each_node=True, max_steps=max_steps,
@@ -61,11 +63,12 @@ def main():
         metric, loaded = train(directory / "ddp", "ddp", max_steps, 0.5, learner_id)
         assert (metric, distance(best, loaded)) == (0.9, 0)
 
-    _, best = train(directory / "fsdp2", "fsdp2", 2, 0.9)
+    train(directory / "fsdp2", "fsdp2", 2, 0.9)
     if RANK == 1:  # This node is replaced, so the ranks need the syncer's copy of the model.
         shutil.rmtree(directory / "fsdp2" / "node-1")
     metric, loaded = train(directory / "fsdp2", "fsdp2", 5, 0.5)
-    assert (metric, distance(best, loaded)) == (0.5, 0)
+    selected = load_file(directory / "fsdp2" / "run" / "model" / "model.safetensors")
+    assert (metric, distance(selected, loaded)) == (0.5, 0)
     os._exit(0)  # a process with FSDP2 and gloo may abort in its regular shutdown
 
 

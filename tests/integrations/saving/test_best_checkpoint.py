@@ -191,7 +191,7 @@ def test_best_model_survives_the_loss_of_every_disk(run, tmp_path, monkeypatch):
 def after_loss_of_best_machine(run, **arguments):
     """Return a run whose best model only the syncer has, and a Trainer that finds a worse one."""
     shutil.rmtree(crash_both(run(), [0.9]).parent)
-    second = run(link_timeout_seconds=1.0)
+    second = run()
     return second, selecting(second, [0.6], **arguments)
 
 
