@@ -152,10 +152,10 @@ def end_save_guards(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPa
     """An explicit block guards the saves of its process until it is collected, which may be in a later test."""
     if not (module := sys.modules.get("hf_diloco.integrations.accelerate")):
         return
-    guard_saves = module.DiLoCo._guard_saves
+    guard_checkpoints = module.DiLoCo._guard_checkpoints
 
-    def guard_until_teardown(diloco, missed):
+    def guard_until_teardown(diloco):
         request.addfinalizer(diloco._output_hooks.close)
-        guard_saves(diloco, missed)
+        guard_checkpoints(diloco)
 
-    monkeypatch.setattr(module.DiLoCo, "_guard_saves", guard_until_teardown)
+    monkeypatch.setattr(module.DiLoCo, "_guard_checkpoints", guard_until_teardown)

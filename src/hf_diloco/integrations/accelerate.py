@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable
+from pathlib import Path
 from types import TracebackType
 from typing import Any
 
@@ -16,6 +17,7 @@ from hf_diloco.data.partition.datasets import num_shards_of
 from hf_diloco.data.tokens import UncopiedHook
 from hf_diloco.errors import DiLoCoError, UnsupportedError
 from hf_diloco.integrations.loop import attached
+from hf_diloco.integrations.loop.checkpoints import LoopCheckpoints
 from hf_diloco.integrations.loop.data import LoopData
 from hf_diloco.integrations.loop.length import given_length
 from hf_diloco.integrations.loop.loaders import Batches, OwnBatches, find_original, intercept, set_pass_length
@@ -25,10 +27,9 @@ from hf_diloco.integrations.loop.schedule import fixed_phases
 from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
 from hf_diloco.integrations.shared.distribution import wants_distribution
 from hf_diloco.integrations.shared.membership import check_token
-from hf_diloco.integrations.shared.overrides import Hooks
+from hf_diloco.integrations.shared.overrides import Hooks, temporarily
 from hf_diloco.integrations.shared.saving.missed_training import MissedTraining
 from hf_diloco.integrations.shared.saving.results import Result
-from hf_diloco.integrations.shared.saving.saves import unguarded
 from hf_diloco.integrations.shared.schedules import num_steps
 from hf_diloco.integrations.shared.setup.arguments import check_loop, epochs_of, plugin_of, updates_of
 from hf_diloco.integrations.shared.setup.learner_id import become_learner
@@ -55,6 +56,7 @@ class DiLoCo:
 
     To resume from a checkpoint, create this object, call ``accelerator.load_state``, then enter the block. There is no
     need to skip batches if the syncer distributes the data. If no syncer address is set, this class does nothing.
+    Learners may pass the same path to ``accelerator.save_state``, because each writes to its own subdirectory.
 
     Example:
         ```python
@@ -164,6 +166,7 @@ class DiLoCo:
                 f"The optimizer ({type(optimizer).__name__}) was not prepared for DeepSpeed. Pass the model, "
                 "optimizer and scheduler returned by accelerator.prepare."
             )
+        self._guard_checkpoints()
 
     @uncompiled
     def __enter__(self) -> DiLoCo:
@@ -178,6 +181,7 @@ class DiLoCo:
             missed.record_join(session.member.num_missed_steps)
         with Hooks() as cleanup:
             cleanup.callback(session.close)
+            self._checkpoints.protect(setup.accelerator, session.member)
             cleanup.callback(intercept(self._batches))
             if session.data is not None:
                 cleanup.callback(set_pass_length, setup.dataloader, None)
@@ -300,6 +304,7 @@ class DiLoCo:
         objects = self._setup.accelerator._custom_objects
         for index, known in enumerate(objects):
             if isinstance(known, DiLoCo):
+                known._output_hooks.close()
                 objects[index] = self
                 return
         self._setup.accelerator.register_for_checkpointing(self)
@@ -347,12 +352,39 @@ class DiLoCo:
             self._session.data.mark_trained()
         return backward(self._session.scaled(loss) if self._session else loss, **kwargs)
 
+    def _guard_checkpoints(self) -> None:
+        """Give this learner its own subdirectory in each checkpoint. Scripts save and load outside the block too."""
+        accelerator, hooks = self._setup.accelerator, self._output_hooks
+        self._checkpoints = LoopCheckpoints(self.learner_id, hooks)
+        if attached.loop_of(accelerator) is None:  # A loop that has trained an earlier stage does this already.
+            hooks.override(accelerator, "save_state", self._save_state)
+            hooks.override(accelerator, "load_state", self._load_state)
+
+    @uncompiled
+    def _save_state(self, save_state: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> Path:
+        state = {"num_updates": self._session.budget.num_taken if self._session else 0, **self.state_dict()}
+        # Accelerate asks for the state too, and computing it may read the whole model.
+        with temporarily(self, "_loaded", state):
+            return self._checkpoints.save(
+                self._setup.accelerator, lambda path: save_state(path, *args, **kwargs), output_dir, state
+            )
+
+    @uncompiled
+    def _load_state(self, load_state: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
+        state = self._checkpoints.load(
+            self._setup.accelerator,
+            lambda path: load_state(path, *args, **kwargs),
+            input_dir,
+            plain_state=lambda *_: {"num_updates": self._loaded["global_step"], **self._loaded},
+        )
+        # If an earlier state has replaced an incomplete one, the script counts on from the one that it has named.
+        self._loaded = {"global_step": 0, **self._loaded, "num_updates": state["num_updates"]}
+
     def _guard_saves(self, missed: MissedTraining) -> None:
         """Keep this learner's saves from replacing a better model that another learner has saved to the same path."""
         accelerator, hooks = self._setup.accelerator, self._output_hooks
         with private_names():
             self._outputs = LoopOutputs(accelerator, self.learner_id, self._result, missed, hooks)
-        hooks.override(accelerator, "save_state", _save_state)
 
     def _result(self) -> Result:
         assert self._session is not None
@@ -375,9 +407,3 @@ class DiLoCo:
                 "after every update. Call scheduler.step() once per optimizer step, before diloco.step(). If it steps "
                 "once per epoch, do not pass it to DiLoCo(...)."
             )
-
-
-def _save_state(save_state: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Write a checkpoint directly, because the guard could put its weights in another place than its optimizer."""
-    with unguarded():
-        return save_state(*args, **kwargs)

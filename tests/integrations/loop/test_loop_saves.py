@@ -272,7 +272,7 @@ def test_local_model_of_a_block_does_not_overwrite_global_model(run, accelerator
     torch.testing.assert_close(torch.load(tmp_path / "learner-1/pytorch_model.bin"), early.model.state_dict())
 
 
-def test_explicit_block_replaces_its_own_saves_and_writes_plain_checkpoints(run, accelerator, tmp_path):  # noqa: F811
+def test_explicit_block_replaces_its_own_saves_and_does_not_stage_checkpoints(run, accelerator, tmp_path):  # noqa: F811
     run, script, out = run(), Script(accelerator()), tmp_path / "out"
     run.thread.start()
     with explicit_block(run, script, 0) as diloco:
@@ -284,7 +284,40 @@ def test_explicit_block_replaces_its_own_saves_and_writes_plain_checkpoints(run,
     torch.testing.assert_close(torch.load(out / "pytorch_model.bin"), script.model.state_dict(), rtol=0, atol=0)
     assert not (out / "learner-0").exists()
     script.accelerator.save_state(tmp_path / "state", safe_serialization=False)
-    assert not list((tmp_path / "state").glob(".*"))
+    assert not list((tmp_path / "state").rglob(".*"))
+
+
+def test_explicit_blocks_share_a_checkpoint_path(run, accelerator, scripted, tmp_path):  # noqa: F811
+    run, path = run(), tmp_path / "out" / "latest"
+    for learner_id, num_steps in enumerate([2, 3]):
+        with explicit_block(run, script := Script(accelerator()), learner_id) as diloco:
+            for batch in itertools.islice(script.loader, num_steps):
+                script.train_on(batch)
+                diloco.step()
+            assert script.accelerator.save_state(path) == path
+            diloco.leave()
+        diloco._output_hooks.close()  # Each learner would have its own process.
+    for learner_id, num_steps in enumerate([2, 3, 2]):  # A new learner takes another one's state.
+        explicit_block(run, script := Script(accelerator()), learner_id)
+        diloco = explicit_block(run, script, learner_id)  # as in a notebook cell that runs again
+        script.accelerator.load_state(path)
+        assert {int(state["step"]) for state in script.optimizer.state.values()} == {num_steps}
+        assert diloco.state_dict()["global_step"] == num_steps
+        if learner_id < 2:
+            diloco._output_hooks.close()
+    script.accelerator.save_state(path)
+    assert states(path) == [f"learner-{learner_id}-state" for learner_id in range(3)]
+    shutil.rmtree(path)
+    assert states(path) == ["learner-0-state", "learner-1-state"]
+
+
+def test_explicit_block_loads_a_checkpoint_without_subdirectories(run, accelerator, tmp_path):  # noqa: F811
+    plain, saved = Script(accelerator()), {"global_step": 7, "position": 28, "num_updates": 5}
+    DiLoCo(plain.accelerator, plain.model, plain.optimizer).load_state_dict(saved)
+    plain.accelerator.save_state(tmp_path / "state")
+    diloco = explicit_block(run(), script := Script(accelerator()), 0)
+    script.accelerator.load_state(tmp_path / "state")
+    assert diloco.state_dict() == saved
 
 
 def test_launcher_learns_of_a_local_checkpoint_that_is_saved_as_the_result(run, start, tmp_path, monkeypatch):

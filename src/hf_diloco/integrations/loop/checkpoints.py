@@ -110,8 +110,17 @@ class LoopCheckpoints:
                 "`--output_dir out/{learner_id}`, or save to the final name."
             )
 
-    def load(self, accelerator: Accelerator, load_state: Callable[[Any], Any], input_dir: Any) -> dict[str, Any]:
-        """Load with Accelerate's ``load_state`` and return the learner's state. Must be called on all ranks."""
+    def load(
+        self,
+        accelerator: Accelerator,
+        load_state: Callable[[Any], Any],
+        input_dir: Any,
+        plain_state: Callable[[Accelerator, Path], dict[str, Any]] | None = None,
+    ) -> dict[str, Any]:
+        """Load with Accelerate's ``load_state`` and return the learner's state. Must be called on all ranks.
+
+        ``plain_state`` returns the state of a loaded checkpoint without subdirectories. By default, it is inferred.
+        """
         is_named = input_dir is not None
         if input_dir is None and (automatic := _automatic_directory(accelerator)):
             input_dir = next(reversed(self._own_checkpoints(automatic) or _numbered(automatic)), None)
@@ -129,7 +138,8 @@ class LoopCheckpoints:
         checkpoint, source, state = by_rank[0]
         if source is not None:
             load_state(str(source))
-        state = _plain_state(accelerator, checkpoint) if state is None else state
+        if state is None:
+            state = (plain_state or _plain_state)(accelerator, checkpoint)
         self._latest = checkpoint.absolute(), state["num_updates"]
         return state
 
