@@ -33,9 +33,11 @@ from hf_diloco.integrations.shared.saving.results import Result
 from hf_diloco.integrations.shared.schedules import num_steps
 from hf_diloco.integrations.shared.setup.arguments import check_loop, epochs_of, plugin_of, updates_of
 from hf_diloco.integrations.shared.setup.learner_id import become_learner
+from hf_diloco.integrations.shared.setup.refusals import say
 from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.libraries import private_names
 from hf_diloco.links.base import LearnerLink
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 
 logger = logging.getLogger(__name__)
 
@@ -47,9 +49,10 @@ class DiLoCo:
     stop a single learner, to decide how it saves on preemption, or to train without a prepared dataloader.
 
     Put the whole epoch loop inside the ``with`` block, which waits for the run to start. The run then controls the data
-    order, the learning rate schedule and when training stops. The block can exit in four ways:
+    order, the learning rate schedule and when training stops. The block can exit in five ways:
 
     - If the loop completes, the learner waits for the run to end and loads the global parameters into the model.
+    - After a ``break`` that stops early, it loads the latest global parameters. The other learners continue.
     - After :meth:`leave`, the other learners continue and the model keeps its local parameters.
     - If an exception is raised, the connection is closed. Entering the block again rejoins the run.
     - On SIGTERM, :meth:`step` sends the unmerged steps, calls ``save_checkpoint`` and raises ``SystemExit(0)``.
@@ -151,6 +154,7 @@ class DiLoCo:
         self._was_in_training_mode = False
         self._trusts_mode = True  # until the script trains in a pass that began in evaluation mode
         self._is_evaluating = False  # in such a pass
+        self._is_within_pass = False  # The dataloader of the latest step had more batches.
         with private_names():
             self._register()
         if not plugin.syncer:
@@ -191,7 +195,7 @@ class DiLoCo:
         if missed is not None:
             self._guard_saves(missed)
         self._loaded = {}
-        self._is_evaluating = False
+        self._is_evaluating = self._is_within_pass = False
         self._in_training_mode()
         # Accelerate may stop stepping a restored scheduler that has counted the run's corrections as steps.
         self._watches_scheduler = num_steps(setup.scheduler) == 0
@@ -231,6 +235,8 @@ class DiLoCo:
             self._trusts_mode = False
         elif session.data is not None and not session.member.has_ended:
             session.data.check_reads()
+        gradient_state = self._setup.accelerator.gradient_state
+        self._is_within_pass = gradient_state.in_dataloader and not gradient_state.end_of_dataloader
         continues = session.step(loss)
         if is_update:
             self._scheduler_step = num_steps(self._setup.scheduler) if self._watches_scheduler else None
@@ -254,10 +260,33 @@ class DiLoCo:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         with self._cleanup:
             if error is None and self._session is not None and self._session.is_open:
-                self._session.finish()
+                self._end_training(self._session)
                 self._check_later_saves(self._session)
             elif self._session is not None:
                 self._session.close(error)
+
+    def _end_training(self, session: LoopSession) -> None:
+        member = session.member
+        if member.has_ended or member.stop_requested or not all(member.data.gather(self._has_stopped_early(session))):
+            session.finish()
+            return
+        if self._setup.accelerator.is_main_process:
+            say(
+                "the script stopped training before the end of the run. If this was not early stopping, put the whole "
+                "epoch loop inside the `with DiLoCo(...)` block, and give the run the same length as the script."
+            )
+        session.stop_early()
+        assert self._outputs is not None
+        self._outputs.guard.has_stopped_with_global = True
+
+    def _has_stopped_early(self, session: LoopSession) -> bool:
+        """Return whether the loop has ended with steps and data left. One that has run out of them needs the others."""
+        position, budget = session.member.position, session.budget
+        if not position.has_script_length or position.share >= 1 - LENGTH_TOLERANCE:
+            return False
+        if budget.may_be_spent or budget.is_nearly_spent:
+            return False
+        return session.data.has_batches_left if session.data is not None else self._is_within_pass
 
     @property
     def learner_id(self) -> int | None:

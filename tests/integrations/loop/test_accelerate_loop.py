@@ -242,8 +242,8 @@ def test_manual_gradient_accumulation_is_supported(start):
 def test_loop_waits_for_final_model_when_data_is_exhausted(start):
     run = start(finish_wait_seconds=0.1)
     loop = Loop(run, total_steps=1000)
-    with pytest.warns(DiLoCoWarning, match=r"Learner 0 ran out of .* at 12 of the recipe's 1,000 steps"):
-        assert loop.train(12)
+    with pytest.warns(DiLoCoWarning, match=r"Learner 0 ran out of .* at 10 of the recipe's 1,000 steps"):
+        assert loop.train(len(loop.loader))
     assert run.has_ended()
     assert loop.diloco.holds_global
     assert loop.holds(run.model())

@@ -1,11 +1,14 @@
 """Tests that a loop which stops early saves the global model, or fails with a remedy."""
 
+import contextlib
 import copy
+import itertools
 
 import pytest
 import torch
 from safetensors.torch import load_file
-from test_attached_loop import NUM_EPOCHS, Script, accelerator, assert_holds_global, assert_rejected
+from support.children import DEADLINE_SECONDS
+from test_attached_loop import NUM_EPOCHS, PER_EPOCH, Script, accelerator, assert_holds_global, assert_rejected
 
 from hf_diloco import DiLoCo, DiLoCoPlugin
 from hf_diloco.errors import DiLoCoWarning
@@ -13,6 +16,7 @@ from hf_diloco.integrations.loop import attached
 from hf_diloco.learner.leader import Leader
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.target import NOT_ATTACHABLE
+from hf_diloco.syncer.status.shortfall import is_incomplete
 
 __all__ = ["accelerator"]
 
@@ -87,17 +91,52 @@ def test_break_inside_an_explicit_block_saves_the_global_model(run, accelerator,
     objects = script.accelerator, script.model, script.optimizer, script.scheduler
     options = {"plugin": DiLoCoPlugin(syncer="explicit:1", learner_id=0), "link": lambda: run.hub.connect(0)}
     diloco = DiLoCo(*objects, dataloader=script.loader, num_epochs=NUM_EPOCHS, **options)
-
-    def train():
-        with diloco:
-            for batch in script.loader:
-                script.train_on(batch)
-                diloco.step()
-
-    with pytest.warns(DiLoCoWarning, match="ran out of epochs"):
-        train()
+    with diloco:
+        for batch in script.loader:
+            script.train_on(batch)
+            diloco.step()
     save(script, tmp_path / "out")
     assert_saved_global(run, script, tmp_path / "out")
+
+
+@pytest.mark.parametrize(
+    ("options", "num_steps", "is_early_stop"),
+    [
+        ({"num_epochs": NUM_EPOCHS}, 2, True),
+        ({"num_epochs": NUM_EPOCHS}, PER_EPOCH, True),
+        ({"total_steps": 18}, PER_EPOCH, True),
+        ({"total_steps": 18}, 15, True),
+        ({"total_steps": 18}, 16, False),  # A script may count steps that fp16 has skipped.
+        ({"total_steps": 18, "distribute_data": False}, 2, True),
+        ({"total_steps": 18, "distribute_data": False}, PER_EPOCH, False),  # Its own data may have run out.
+    ],
+)
+def test_break_beside_a_lost_learner_completes_the_run(
+    run, accelerator, monkeypatch, options, num_steps, is_early_stop
+):
+    monkeypatch.setattr("hf_diloco.protocol.syncer.waits.RETURN_SECONDS", 0)
+    (run := run(link_timeout_seconds=0.1)).thread.start()
+
+    def block(script, learner_id):
+        objects = script.accelerator, script.model, script.optimizer, script.scheduler
+        plugin = DiLoCoPlugin(syncer="explicit:1", learner_id=learner_id)
+        return DiLoCo(
+            *objects, dataloader=script.loader, plugin=plugin, link=lambda: run.hub.connect(learner_id), **options
+        )
+
+    with block(Script(accelerator()), 1) as lost:
+        lost._session.member.shutdown.leave("the machine is lost", permanently=False)
+    script = Script(accelerator())
+    ending = contextlib.nullcontext() if is_early_stop else pytest.warns(DiLoCoWarning, match="ran out of")
+    with ending, block(script, 0) as diloco:
+        batches = itertools.chain.from_iterable([script.loader] * NUM_EPOCHS)
+        for batch in script.loader if num_steps == PER_EPOCH else itertools.islice(batches, num_steps):
+            script.train_on(batch)
+            diloco.step()
+    run.thread.join(DEADLINE_SECONDS)
+    status = run.directory.load_status()
+    assert (status.state, status.stopped_early, is_incomplete(status)) == ("finished", is_early_stop, not is_early_stop)
+    assert_holds_global(run, script.model)
 
 
 def test_learner_that_leaves_before_the_others_may_save(run, accelerator, scripted, monkeypatch, tmp_path):

@@ -69,6 +69,16 @@ class LoopData:
         return self._feed.is_at_break and not self._returned
 
     @property
+    def has_batches_left(self) -> bool:
+        """Whether the loop has left a pass before its end, or the script's length is known to include another pass."""
+        spec = self._feed.source.spec
+        if not self._has_completed_pass:
+            return True
+        if self._member.position.is_by_epochs:
+            return self.epoch + 1 < (spec.num_epochs or 0)
+        return spec.order != "stream"
+
+    @property
     def resume_epoch(self) -> int:
         """The latest epoch at which the script could resume from a checkpoint saved now."""
         return max(self.epoch + (self.counts_passes and not self._is_in_pass), self._feed.next_epoch)
@@ -134,6 +144,7 @@ class LoopData:
                         self.epoch = batch.epoch
                     elif self._reaches_stream_end():  # another learner has read the end of the stream
                         self._returned.appendleft(batch)
+                        self._has_completed_pass = True
                         return
                 is_last = self._is_last(number)
                 self._loader.end_of_dataloader = is_last  # accelerator.accumulate then completes the step
