@@ -26,7 +26,7 @@ from hf_diloco.integrations.loop.outputs import LoopOutputs
 from hf_diloco.integrations.loop.schedule import fixed_phases
 from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
 from hf_diloco.integrations.shared.distribution import wants_distribution
-from hf_diloco.integrations.shared.membership import check_token
+from hf_diloco.integrations.shared.membership import check_token, inner_optimizer
 from hf_diloco.integrations.shared.overrides import Hooks, temporarily
 from hf_diloco.integrations.shared.saving.missed_training import MissedTraining
 from hf_diloco.integrations.shared.saving.results import Result
@@ -34,6 +34,7 @@ from hf_diloco.integrations.shared.schedules import num_steps
 from hf_diloco.integrations.shared.setup.arguments import check_loop, epochs_of, plugin_of, updates_of
 from hf_diloco.integrations.shared.setup.learner_id import become_learner
 from hf_diloco.integrations.shared.setup.refusals import say
+from hf_diloco.learner.optimizer.step_hooks import around_steps
 from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.libraries import private_names
 from hf_diloco.links.base import LearnerLink
@@ -187,6 +188,7 @@ class DiLoCo:
             cleanup.callback(session.close)
             self._checkpoints.protect(setup.accelerator, session.member)
             cleanup.callback(intercept(self._batches))
+            cleanup.callback(around_steps(inner_optimizer(setup.optimizer), before=session.corrections.compare))
             if session.data is not None:
                 cleanup.callback(set_pass_length, setup.dataloader, None)
             cleanup.override(setup.accelerator, "backward", self._backward)
@@ -241,6 +243,8 @@ class DiLoCo:
         if is_update:
             self._scheduler_step = num_steps(self._setup.scheduler) if self._watches_scheduler else None
             self._watches_scheduler = False
+        if is_update:
+            session.corrections.after_step(self._num_trained)
         session.after_micro_batch()
         if not continues:
             self._check_later_saves(session)
@@ -267,6 +271,8 @@ class DiLoCo:
 
     def _end_training(self, session: LoopSession) -> None:
         member = session.member
+        if member.holds_global and not session.num_pending:  # A step after the end of the run is undone instead.
+            session.corrections.amend()
         if member.has_ended or member.stop_requested or not all(member.data.gather(self._has_stopped_early(session))):
             session.finish()
             return

@@ -333,6 +333,8 @@ class AttachedLoop:
     @uncompiled
     def _load_state(self, load_state: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         training = self.training
+        if training is not None:
+            training.amend()
         if training is not None and training.is_open:
             if training.has_stepped:
                 training.leave(permanently=True)  # e.g. after early stopping, to load the best checkpoint

@@ -1,38 +1,115 @@
-"""Detects a loop that corrects its weights after each optimizer step, as textual inversion and pruning do."""
+"""Keeps the corrections that a loop makes to its weights after a step, as clipping, pruning and textual inversion do.
+
+Merges do not preserve a bound or a mask. But the final global parameters arrive within the last step, so the script
+then corrects those. The result reaches the syncer as an amendment. See :mod:`hf_diloco.syncer.learners.amendments`.
+"""
+
+import logging
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from hf_diloco.core.device_copies import Download
+from hf_diloco.core.packing import is_finite
+from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.shared.saving.weight_edits import is_edit
+from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.model.stored import is_plain, local_shard
+from hf_diloco.processes import lifecycle
+from hf_diloco.processes.target import NOT_ATTACHABLE
 
-_PROBED_STEPS = (2, 3)  # the first step of a warm-up changes nothing
+logger = logging.getLogger(__name__)
+
+_EARLY_STEPS = (2, 3)  # the first step of a warm-up changes nothing
+_PROBE_EVERY = 10  # steps, because a bound may be reached late. A probe reads the weights twice.
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
 
 
-class CorrectionProbe:
-    """Compares the weights after two early optimizer steps with those at the next batch, without waiting for a GPU."""
+class Corrections:
+    """Compares the weights after some steps with those at the next batch, without waiting for a GPU.
 
-    def __init__(self, model: nn.Module) -> None:
-        self._parameters = [one for one in model.parameters() if one.requires_grad and type(one) is nn.Parameter]
-        self._after_step: Tensor | None = None
-        self._changes: list[Download] = []
+    Only rank 0 compares. Once it has found a change, the syncer waits for :meth:`amend` at the end of the run.
+    """
+
+    def __init__(self, member: Membership) -> None:
+        self._member = member
+        self._link = member.learner.reports if isinstance(member.learner, Leader) else None
+        self._probe: tuple[int, Tensor] | None = None  # a step, and the checksums after it
+        self._pending: list[tuple[int, Download]] = []
+        self._corrected_steps: set[int] = set()
 
     @property
-    def has_found_corrections(self) -> bool:
-        """Whether the script has changed its weights after both steps."""
-        return sum(one.is_ready() and bool(one.result()) for one in self._changes) == len(_PROBED_STEPS)
+    def follow_each_step(self) -> bool:
+        """Whether the script has changed its weights after both early steps."""
+        return self._corrected_steps.issuperset(_EARLY_STEPS)
 
     def after_step(self, number: int) -> None:
         """Record the weights with which the script continues after this process's step ``number``."""
-        self._after_step = self._checksums() if number in _PROBED_STEPS and self._parameters else None
+        self._probe = None
+        if self._link is None or self._member.has_ended:
+            return
+        if number in _EARLY_STEPS or (number % _PROBE_EVERY == 0 and not self._corrected_steps):
+            self._probe = number, self._checksums()
 
-    def before_batch(self) -> None:
-        """Compare the weights with the recorded ones. Call this before applying updates from the syncer."""
-        if self._after_step is not None:
-            self._changes.append(Download(self._checksums().ne(self._after_step).any()))
-            self._after_step = None
+    def compare(self) -> None:
+        """Compare the weights with the recorded ones. Call this before the next step or merge changes them."""
+        if self._link is None or self._member.has_ended:
+            return
+        if self._probe is not None:
+            (number, checksums), self._probe = self._probe, None
+            self._pending.append((number, Download(self._checksums().ne(checksums).any())))
+        while self._pending and self._pending[0][1].is_ready():
+            number, has_changed = self._pending.pop(0)
+            if has_changed.result():
+                self._corrected_steps.add(number)
+                self._link.expects_amendment = True
+
+    def is_amendment_due(self) -> bool:
+        """Return whether the syncer waits for :meth:`amend`. Call this on all ranks."""
+        is_due = self._link is not None and self._link.expects_amendment and self._member.holds_global
+        return any(self._member.data.gather(is_due))
+
+    def amend(self) -> None:
+        """Accept the script's correction of the final model, and upload it if it is due. Call this on all ranks."""
+        member = self._member
+        checksums = member.parameters.checksums()
+        own_names = {name for name, _ in checksums.items() - member.learner.checksums.items()}
+        names = sorted(set().union(*member.data.gather(own_names)))
+        if not names:
+            return
+        values = member.parameters.read_whole(names)
+        is_correction = any(member.data.gather(self.follow_each_step)) or self._are_edits(names, values)
+        if not all(member.data.gather(is_correction and all(map(is_finite, values.values())))):
+            return
+        member.learner.checksums = checksums
+        member.has_edited_final_model = True
+        link = self._link
+        if link is not None and link.expects_amendment and not link.amend(values, member.shutdown.interrupted):
+            problem = (
+                f"The loop has changed {names[0]!r} after its last step, but the syncer has not confirmed that it is "
+                "saved, so RUN_DIR/model may lack the change. Use the model that the script saves."
+            )
+            logger.warning("%s %s", member, problem)
+            lifecycle.report_incomplete(problem, NOT_ATTACHABLE)
+        member.learner.wait_for_leader()
+
+    def close(self) -> None:
+        """Tell a syncer that is still waiting that there is no amendment."""
+        if self._link is not None and self._link.expects_amendment:
+            self._link.amend({}, self._member.shutdown.interrupted)
+
+    def _are_edits(self, names: list[str], values: dict[str, Tensor]) -> bool:
+        """Return whether the values derive from the global ones, as a moving average or a best model does not."""
+        verdicts = []
+        with self._member.learner.published():
+            for name in names:
+                before = self._member.parameters.read_whole({name})  # only on rank 0
+                verdicts += [is_edit(value, values[name]) for value in before.values()]
+        return all(verdicts)
 
     def _checksums(self) -> Tensor:
         # A tensor's version misses writes through `.data`, and a sum of floats would round small changes away.
-        bits = [one.detach().view(_INTEGERS[one.element_size()]) for one in self._parameters]
-        return torch.stack([one.sum(dtype=one.dtype).to(bits[0].device, torch.int64) for one in bits])
+        shards = map(local_shard, self._member.parameters.trainable.values())
+        bits = [one.detach().view(_INTEGERS[one.element_size()]) for one in shards if is_plain(one)]
+        sums = [one.sum(dtype=one.dtype).to(bits[0].device, torch.int64) for one in bits]
+        return torch.stack(sums) if sums else torch.zeros(1)

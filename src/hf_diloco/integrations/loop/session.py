@@ -21,6 +21,7 @@ from hf_diloco.data.sources.samplers import reseed
 from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.loop.accumulation import DividedAccumulation, loop_step
 from hf_diloco.integrations.loop.budget import StepBudget
+from hf_diloco.integrations.loop.corrections import Corrections
 from hf_diloco.integrations.loop.data import LoopData
 from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.loop.observed_step import ObservedStep
@@ -74,6 +75,7 @@ class LoopSession:
         num_pending: The number of optimizer steps since the last call to :meth:`step`.
         budget: The steps that the script counts.
         observed: The size of those steps.
+        corrections: What the script writes into the weights between its steps.
     """
 
     def __init__(self, setup: LoopSetup, state: dict[str, int]) -> None:
@@ -113,6 +115,7 @@ class LoopSession:
         member.join()
         self.budget = self._step_budget(state)
         self.observed = ObservedStep(setup.accelerator, member)
+        self.corrections = Corrections(member)
         member.shutdown.evaluate = setup.evaluate and partial(_loss_and_score, setup.evaluate)
         try:
             self._order = {
@@ -225,9 +228,14 @@ class LoopSession:
         """Disconnect from the syncer, and report the exception that ended training. Safe to call more than once."""
         if error is not None and self.member.feed is not None and not self.member.has_ended:
             self.member.feed.fail(error)
+        self.end_steps()
+        self.corrections.close()
+        self.member.end()
+
+    def end_steps(self) -> None:
+        """Stop following the loop's steps. The connection stays open until :meth:`close`."""
         self.is_open = False
         self._hooks.close()
-        self.member.end()
 
     def _first_epoch(self, state: dict[str, int]) -> int:
         """Return the latest epoch at which the script may have resumed.

@@ -16,7 +16,6 @@ from hf_diloco.data.tokens import UncopiedHook
 from hf_diloco.errors import ConfigError, LearnerRefusedError, UnsupportedError
 from hf_diloco.integrations.loop.after_run import AfterRun
 from hf_diloco.integrations.loop.contract import MAX_LOCAL_STEPS, SET_LENGTH, Contract
-from hf_diloco.integrations.loop.corrections import CorrectionProbe
 from hf_diloco.integrations.loop.length import Length, given_length, inferred_length
 from hf_diloco.integrations.loop.loaders import OwnBatches, set_pass_length
 from hf_diloco.integrations.loop.models import trained_model
@@ -45,8 +44,9 @@ class AttachedTraining:
 
     Synchronization is deferred until the loop fetches its next batch, so that the script has completed the step. If a
     step may be the last one, it is synchronized immediately, because the script may then evaluate, save or ``break``.
-    If the loop corrects its weights after each step, even that step is held until the script leaves the loop, reads a
-    dataloader or saves. This needs a learner with one rank, because rank 0 may do these things alone.
+    A loop that corrects its weights after each step then corrects the final global model. See ``Corrections``.
+    If the run's only learner does so, the step is held instead, until the script leaves the loop, reads a dataloader or
+    saves. This needs a learner with one rank, because rank 0 may do these things alone.
 
     Args:
         accelerator: The script's accelerator.
@@ -133,7 +133,7 @@ class AttachedTraining:
         self.contract = Contract(session, self._schedule, scheduled, loaded)
         self._after_run: AfterRun | None = None
         self._is_at_possible_end = False  # The model has not trained since it loaded the global parameters.
-        self._probe = CorrectionProbe(model)
+        self._awaits_correction = False  # of the final model, which the syncer has not received yet
         self._holds_step = self._watches_state_dict = False
         self._has_own_weights = False  # The script has loaded weights since it last trained, such as its best ones.
         self._has_stopped_early = False
@@ -268,6 +268,7 @@ class AttachedTraining:
             self._companions = list(self._reading)
             number += 1
             yield batch
+        self.amend()
         if self._takes_last_steps and self._position.is_by_epochs:
             set_pass_length(self.dataloader, number)  # The script may divide its sum of losses by this.
 
@@ -304,8 +305,10 @@ class AttachedTraining:
         if error is not None:
             raise error
         if not self.is_open:
+            if is_fed and self._accelerator.sync_gradients:
+                self.amend()
             return
-        self._probe.before_batch()
+        self.session.corrections.compare()
         if is_fed and not self._uses_backward and any(one.grad is not None for one in self.model.parameters()):
             self._mark_trained()  # by loss.backward()
         self._step()
@@ -325,8 +328,18 @@ class AttachedTraining:
             self._release_step()
             if self.is_open and (self._is_past_plan or self.session.budget.may_be_spent) and self.has_stepped:
                 self._finish()
+            self.amend()
         except BaseException as error:  # Python ignores exceptions raised while a generator is collected
             self._error = error
+
+    def amend(self) -> None:
+        """Send what the script has written into the final model, if the syncer waits for it. Call this on all ranks."""
+        if not self._awaits_correction:
+            return
+        self._awaits_correction = False
+        with closing(self.session):
+            if not any(self.member.data.gather(self._has_own_weights)):
+                self.session.corrections.amend()
 
     def leave(self, *, permanently: bool, loads_global: bool = False) -> None:
         """Send the unmerged steps and disconnect, unless the run has ended.
@@ -334,6 +347,7 @@ class AttachedTraining:
         With ``loads_global``, a script that has stopped early continues with the global model.
         """
         self.end_batch()
+        self.amend()
         if not self.is_open:
             return
         with closing(self.session):
@@ -481,12 +495,17 @@ class AttachedTraining:
             self._num_trained += 1
             self._has_own_weights = False
             may_be_last = self._is_past_plan or (session.data and session.data.is_at_break)
-            if may_be_last and session.num_pending == 1 and self._probe.has_found_corrections:
+            if may_be_last and session.num_pending == 1 and self._must_hold_step():
                 self._hold_step()
             elif may_be_last or session.num_pending > 1:  # several updates have passed without a request for a batch
                 self._step()
-            if self.num_ranks == 1:
-                self._probe.after_step(self._num_trained)
+            session.corrections.after_step(self._num_trained)
+
+    def _must_hold_step(self) -> bool:
+        if self.num_ranks > 1 or not self.session.corrections.follow_each_step:
+            return False
+        # A run whose last epoch is unknown ends only after the script, so it takes no amendment.
+        return self.contract.may_end_after is not None or not self.member.has_peers()
 
     def _hold_step(self) -> None:
         self._holds_step = True
@@ -510,7 +529,7 @@ class AttachedTraining:
             self.session.data.mark_trained()
 
     def _step(self) -> None:
-        self._holds_step = False
+        was_held, self._holds_step = self._holds_step, False
         session = self.session
         if not self._has_trained and not session.num_pending:
             return
@@ -528,6 +547,8 @@ class AttachedTraining:
         except UnsupportedError as error:  # no tokens are counted, or a frozen parameter became trainable
             reject(str(error))
         if not continues or (not session.member.position.is_by_epochs and self._is_past_plan):
+            if was_held:  # The final model has the correction already.
+                session.corrections.close()
             self._finish()
 
     def _loss_of_update(self) -> float | torch.Tensor | None:
@@ -546,8 +567,13 @@ class AttachedTraining:
         return any(gather_object([self._saves_within_passes]))  # rank 0 may save alone
 
     def _finish(self) -> None:
-        with closing(self.session):
+        with Hooks() as cleanup:
+            cleanup.callback(self.session.close)
             self.session.finish()
+            self._awaits_correction = self.session.corrections.is_amendment_due()
+            if self._awaits_correction:
+                cleanup.pop_all()
+                self.session.end_steps()
         self._finished_at = self.num_updates
         self._takes_last_steps = self._position.counts_recipe_steps or self._may_save_in_reserve()
         self._after_run = AfterRun(self.session.setup, self._hooks, self.member.learner.run_key)

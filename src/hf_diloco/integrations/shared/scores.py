@@ -77,7 +77,10 @@ def report_logged_loss(member: Membership, values: Mapping[str, Any]) -> None:
     if not member.has_ended:
         reports.await_final_loss(member)
         reports.report(ScriptEvaluated(latest=current_score(member, values[name])))
-    elif member.holds_global and reports.expects_last_evaluation and (final := FinalLoss(member, reports)).begin():
+        return
+    # A correction that the syncer has yet to receive would look like other weights, and end the connection.
+    is_expected = member.holds_global and reports.expects_last_evaluation and not reports.expects_amendment
+    if is_expected and (final := FinalLoss(member, reports)).begin():
         final.report(values[name])
 
 
