@@ -1,6 +1,5 @@
 """Tests that the saved model has the last correction of a loop that clips or masks its weights."""
 
-import copy
 from functools import partial
 
 import pytest
@@ -95,9 +94,8 @@ def test_weights_of_another_step_do_not_amend_the_model(run, accelerator):
     (run := run()).thread.start()
     script = Clips(accelerator())
     script.first_clipped_step = 9
-    other = copy.deepcopy(script.model.state_dict())
-    other["2.weight"].neg_().add_(torch.randn(4, 4))
+    weight = script.model[2].weight.data
     with pytest.warns(DiLoCoWarning, match="reset to the global parameters"):
-        train_explicitly(block(run, script), script, script.clip, partial(script.model.load_state_dict, other))
+        train_explicitly(block(run, script), script, script.clip, partial(weight.copy_, torch.randn(4, 4)))
     run.thread.join(DEADLINE_SECONDS)
     assert torch.equal(load_file(run.directory.model / "model.safetensors")["2.weight"], script.model[2].weight)

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from hf_diloco.core.device_copies import Download
 from hf_diloco.core.packing import is_finite
+from hf_diloco.data.tokens import UncopiedHook
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.saving.weight_edits import is_edit
 from hf_diloco.learner.leader import Leader
@@ -29,14 +30,20 @@ class Corrections:
     """Compares the weights after some steps with those at the next batch, without waiting for a GPU.
 
     Only rank 0 compares. Once it has found a change, the syncer waits for :meth:`amend` at the end of the run.
+
+    Attributes:
+        has_loaded_weights: Whether the script has loaded weights since its last step, such as its best ones.
     """
 
     def __init__(self, member: Membership) -> None:
+        self.has_loaded_weights = False
         self._member = member
         self._link = member.learner.reports if isinstance(member.learner, Leader) else None
         self._probe: tuple[int, Tensor] | None = None  # a step, and the checksums after it
         self._pending: list[tuple[int, Download]] = []
         self._corrected_steps: set[int] = set()
+        model, hook = member.parameters.model, UncopiedHook(self._after_load)
+        self._handles = [module.register_load_state_dict_post_hook(hook) for module in (model, *model.children())]
 
     @property
     def follow_each_step(self) -> bool:
@@ -46,6 +53,7 @@ class Corrections:
     def after_step(self, number: int) -> None:
         """Record the weights with which the script continues after this process's step ``number``."""
         self._probe = None
+        self.has_loaded_weights = False
         if self._link is None or self._member.has_ended:
             return
         if number in _EARLY_STEPS or (number % _PROBE_EVERY == 0 and not self._corrected_steps):
@@ -72,6 +80,8 @@ class Corrections:
     def amend(self) -> None:
         """Accept the script's correction of the final model, and upload it if it is due. Call this on all ranks."""
         member = self._member
+        if any(member.data.gather(self.has_loaded_weights)):
+            return
         checksums = member.parameters.checksums()
         own_names = {name for name, _ in checksums.items() - member.learner.checksums.items()}
         names = sorted(set().union(*member.data.gather(own_names)))
@@ -94,9 +104,18 @@ class Corrections:
         member.learner.wait_for_leader()
 
     def close(self) -> None:
+        """Remove the hooks, and cancel the amendment."""
+        for handle in self._handles:
+            handle.remove()
+        self.cancel()
+
+    def cancel(self) -> None:
         """Tell a syncer that is still waiting that there is no amendment."""
         if self._link is not None and self._link.expects_amendment:
             self._link.amend({}, self._member.shutdown.interrupted)
+
+    def _after_load(self, *_: object) -> None:
+        self.has_loaded_weights = True
 
     def _are_edits(self, names: list[str], values: dict[str, Tensor]) -> bool:
         """Return whether the values derive from the global ones, as a moving average or a best model does not."""

@@ -115,7 +115,6 @@ class LoopSession:
         member.join()
         self.budget = self._step_budget(state)
         self.observed = ObservedStep(setup.accelerator, member)
-        self.corrections = Corrections(member)
         member.shutdown.evaluate = setup.evaluate and partial(_loss_and_score, setup.evaluate)
         try:
             self._order = {
@@ -136,6 +135,7 @@ class LoopSession:
             member.end()
             raise
         self.is_open = True
+        self.corrections = Corrections(member)
         first_epoch = self._first_epoch(state)
         self.data = LoopData(setup.accelerator, setup.dataloader, member, first_epoch) if member.feed else None
 

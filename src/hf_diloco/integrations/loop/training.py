@@ -135,7 +135,6 @@ class AttachedTraining:
         self._is_at_possible_end = False  # The model has not trained since it loaded the global parameters.
         self._awaits_correction = False  # of the final model, which the syncer has not received yet
         self._holds_step = self._watches_state_dict = False
-        self._has_own_weights = False  # The script has loaded weights since it last trained, such as its best ones.
         self._has_stopped_early = False
         self._error: BaseException | None = None  # deferred, because it was raised during generator cleanup
         self._batch: Any = None  # the latest one from the training dataloader
@@ -158,8 +157,6 @@ class AttachedTraining:
             vars(one.step)["_wrapped_by_lr_sched"] = True  # otherwise a scheduler warns that step() was replaced
         for handle in model.relay_inputs() if isinstance(model, ModelGroup) else ():
             self._hooks.callback(handle.remove)
-        for module in self._modules:
-            self._hooks.callback(module.register_load_state_dict_post_hook(UncopiedHook(self._after_load)).remove)
         for other in accelerator._dataloaders:
             if other is not dataloader:
                 session.reseed(other)
@@ -214,11 +211,6 @@ class AttachedTraining:
     @property
     def _is_past_plan(self) -> bool:
         return self.num_updates >= self.contract.planned_updates
-
-    @property
-    def _modules(self) -> list[Any]:
-        """The modules on which a script may call ``state_dict`` or ``load_state_dict``."""
-        return [self.model, *self.model.children()]
 
     def owns_step(self, optimizer: Any) -> bool:
         """Return whether a step of ``optimizer`` is part of the synchronized training."""
@@ -338,8 +330,7 @@ class AttachedTraining:
             return
         self._awaits_correction = False
         with closing(self.session):
-            if not any(self.member.data.gather(self._has_own_weights)):
-                self.session.corrections.amend()
+            self.session.corrections.amend()
 
     def leave(self, *, permanently: bool, loads_global: bool = False) -> None:
         """Send the unmerged steps and disconnect, unless the run has ended.
@@ -374,7 +365,7 @@ class AttachedTraining:
     def _may_load_global(self) -> bool:
         if not self.has_stepped or self._is_at_possible_end or self.contract.is_shorter_than_run(self.num_updates):
             return False
-        return not any(self.member.data.gather(self._has_own_weights))
+        return not any(self.member.data.gather(self.session.corrections.has_loaded_weights))
 
     def after_script(self) -> None:
         """Record that the script has ended without an error, and fail if its result is not the global model."""
@@ -493,7 +484,6 @@ class AttachedTraining:
         self.has_stepped = True
         if self._accelerator.sync_gradients:
             self._num_trained += 1
-            self._has_own_weights = False
             may_be_last = self._is_past_plan or (session.data and session.data.is_at_break)
             if may_be_last and session.num_pending == 1 and self._must_hold_step():
                 self._hold_step()
@@ -511,16 +501,13 @@ class AttachedTraining:
         self._holds_step = True
         if not self._watches_state_dict:  # for saves that `LoopOutputs` does not see
             self._watches_state_dict = True
-            for module in self._modules:
+            for module in self.model, *self.model.children():
                 self._hooks.callback(module.register_state_dict_pre_hook(UncopiedHook(self._release_step)).remove)
 
     @uncompiled
     def _release_step(self, *_: object) -> None:
         if self._holds_step and self.is_open:
             self._step()
-
-    def _after_load(self, *_: object) -> None:
-        self._has_own_weights = True
 
     def _mark_trained(self) -> None:
         self._has_trained = True
@@ -548,7 +535,7 @@ class AttachedTraining:
             reject(str(error))
         if not continues or (not session.member.position.is_by_epochs and self._is_past_plan):
             if was_held:  # The final model has the correction already.
-                session.corrections.close()
+                session.corrections.cancel()
             self._finish()
 
     def _loss_of_update(self) -> float | torch.Tensor | None:
