@@ -29,7 +29,6 @@ def in_new_thread(function):
         return pool.submit(function).result()
 
 
-@pytest.mark.filterwarnings("ignore:.*trainable tensors are bfloat16")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_fragment_operations_match_cpu(dtype):
     parameters = ModelParameters(make_model().to(DEVICE, dtype))

@@ -87,7 +87,6 @@ def test_full_model_export_matches_syncer(train: Any, tmp_path: Any, kind: str) 
         assert isinstance(hf.AutoProcessor.from_pretrained(tmp_path / "model"), hf.LlavaProcessor)
 
 
-@pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16")  # TRL's choice for quantised models
 @pytest.mark.parametrize("kind", ["lora-dpo", "lora-grpo", "lora-head", "lora-quantised"])
 def test_adapter_export_matches_syncer(train: Any, tmp_path: Any, kind: str) -> None:
     if kind == "lora-quantised":

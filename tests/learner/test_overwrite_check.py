@@ -101,12 +101,10 @@ def test_8bit_optimizer_is_not_flagged(kind):
     assert not merges_are_undone(lambda parameters: make(parameters, lr=3e-3, min_8bit_size=1), every=1)
 
 
-@pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16:hf_diloco.errors.DiLoCoWarning")
 def test_bf16_weights_are_not_flagged():
     assert not merges_are_undone(OPTIMIZERS["AdamW"], every=1, dtype=torch.bfloat16)
 
 
-@pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16:hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize("every", [1, 8])
 def test_overwriting_optimizer_is_detected(every):
     assert merges_are_undone(WritesBack, every=every, dtype=torch.bfloat16)

@@ -13,7 +13,7 @@ from torch.distributed.fsdp import fully_shard
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes
-from hf_diloco.errors import DiLoCoError, DiLoCoWarning, MessageError, UnsupportedError
+from hf_diloco.errors import DiLoCoError, MessageError, UnsupportedError
 from hf_diloco.integrations.shared.saving.model_files import model_files
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.syncer.export.model_directory import export_model
@@ -189,13 +189,3 @@ def test_model_metadata_round_trip():
     notes = ModelNotes(base_model="some/model", adapter_names={"a": "b"})
     assert ModelNotes.of({NOTES_FILE: notes.to_bytes()}) == notes
     assert ModelNotes.of({}) == ModelNotes()
-
-
-def test_bf16_adapter_warns_unless_cast_to_fp32(base):
-    model = adapted(base, KINDS["lora"]).to(torch.bfloat16)  # as TRL does for quantized models
-    with pytest.warns(DiLoCoWarning, match=r"trainable tensors are bfloat16 .*parameter\.data\.float\(\)"):
-        ModelParameters(model)
-    for parameter in model.parameters():
-        if parameter.requires_grad:
-            parameter.data = parameter.data.float()
-    ModelParameters(model)  # a warning would fail the test

@@ -257,7 +257,7 @@ def test_bf16_model_with_fp32_master_weights_is_accepted(loop, scripted):
     accelerator, _, _ = loop
     model = make_model().to(torch.bfloat16)
     masters = torch.optim.SGD([parameter.detach().float() for parameter in model.parameters()], lr=0.1)
-    with pytest.warns(UserWarning, match="bfloat16"), DiLoCo(accelerator, model, masters, plugin=plugin(), link=object):
+    with DiLoCo(accelerator, model, masters, plugin=plugin(), link=object):
         pass
     assert scripted.instances
 

@@ -88,7 +88,6 @@ class Trained:
         return self.live()
 
 
-@pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16:hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 def test_merged_update_persists_across_optimizer_steps(kind):
     """The same offset is added to every copy of the weights, so it must still be present after more steps."""
@@ -110,7 +109,6 @@ def test_schedule_free_optimizer_sends_averaged_weights(kind):
     assert not torch.allclose(live, shown, atol=1e-4)
 
 
-@pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16:hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 def test_weight_reset_persists_across_train_and_eval_modes(kind):
     trained = Trained(kind).train(10)

@@ -22,7 +22,7 @@ from transformers import (
 )
 
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.errors import DiLoCoWarning, NoTrainableParametersError, UnsupportedError
+from hf_diloco.errors import NoTrainableParametersError, UnsupportedError
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.learner.model.zero import check_masters
 
@@ -142,11 +142,7 @@ def test_optimizer_keeps_written_values():
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
 def test_arithmetic_uses_fp32(dtype):
     model = nn.Linear(33, 9).to(dtype)
-    if dtype == torch.float64:
-        parameters = ModelParameters(model)
-    else:
-        with pytest.warns(DiLoCoWarning, match=r"2 of 2 trainable tensors are .*dtype=torch.float32"):
-            parameters = ModelParameters(model)
+    parameters = ModelParameters(model)
     fragment = split(parameters, 1)[0]
     local = by_hand(model, fragment)
     change = torch.randn(fragment.num_parameters) * 1e-2
@@ -163,8 +159,7 @@ def test_small_updates_accumulate_in_bf16_weights():
     model = nn.Linear(64, 64, bias=False).to(torch.bfloat16)
     nn.init.normal_(model.weight, std=0.02)
     start, alone = model.weight.detach().float(), model.weight.detach().clone()
-    with pytest.warns(DiLoCoWarning, match="rounded away"):
-        parameters = ModelParameters(model)
+    parameters = ModelParameters(model)
     fragment = split(parameters, 1)[0]
     anchor = parameters.read(fragment).result()
     for _ in range(50):

@@ -143,7 +143,6 @@ def test_table_has_every_kind_of_difference():
     assert RESULTS.keys() == {kind for part in get_args(Kind) for kind in get_args(part)}
 
 
-@pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16")
 @pytest.mark.parametrize(("shared", "own"), [("float32", "bfloat16"), ("bfloat16", "float32")])
 def test_dtype_of_the_trained_weights_is_reported_although_the_configurations_agree(shared, own):
     def holding(dtype):

@@ -111,7 +111,6 @@ class ModelParameters:
         self._shared_digests: dict[str, str] = {}
         self._snapshots = Snapshots()
         self._opaque_names = {name for name, of, _ in self._all_auxiliary() if is_opaque(local_shard(of.tensor))}
-        self._warn_of_low_precision()
         self._check_opaque_tensors()
 
     def _prepare_write(self) -> None:
@@ -425,20 +424,6 @@ class ModelParameters:
         if names is None:
             return None
         return {_canonical(in_file): _canonical(name) for in_file, name in names.items()}
-
-    def _warn_of_low_precision(self) -> None:
-        low = [name for name, stored in self._trainable.items() if not stored.keeps_small_updates]
-        if low:
-            dtype = str(self._trainable[low[0]].tensor.dtype).removeprefix("torch.")
-            remedy = "Load the model with dtype=torch.float32 and train with TrainingArguments(bf16=True) instead."
-            if self.adapter_names is not None:
-                remedy = "Before training, set parameter.data = parameter.data.float() for each of them."
-            warnings.warn(
-                f"{len(low)} of {len(self._trainable)} trainable tensors are {dtype} (the first: {low[0]!r}): most "
-                f"small updates are rounded away when they are written to such weights. {remedy}",
-                DiLoCoWarning,
-                stacklevel=3,
-            )
 
     def _check_opaque_tensors(self) -> None:
         if not self._opaque_names or self.adapter_names is not None:
