@@ -5,6 +5,7 @@ then corrects those. The result reaches the syncer as an amendment. See :mod:`hf
 """
 
 import logging
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -42,8 +43,9 @@ class Corrections:
         self._probe: tuple[int, Tensor] | None = None  # a step, and the checksums after it
         self._pending: list[tuple[int, Download]] = []
         self._corrected_steps: set[int] = set()
-        model, hook = member.parameters.model, UncopiedHook(self._after_load)
-        self._handles = [module.register_load_state_dict_post_hook(hook) for module in (model, *model.children())]
+        # A script may call `state_dict` or `load_state_dict` on any of these.
+        self.modules: list[Any] = [member.parameters.model, *member.parameters.model.children()]
+        self._handles = [one.register_load_state_dict_post_hook(UncopiedHook(self._after_load)) for one in self.modules]
 
     @property
     def follow_each_step(self) -> bool:

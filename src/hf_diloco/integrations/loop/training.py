@@ -501,7 +501,7 @@ class AttachedTraining:
         self._holds_step = True
         if not self._watches_state_dict:  # for saves that `LoopOutputs` does not see
             self._watches_state_dict = True
-            for module in self.model, *self.model.children():
+            for module in self.session.corrections.modules:
                 self._hooks.callback(module.register_state_dict_pre_hook(UncopiedHook(self._release_step)).remove)
 
     @uncompiled
