@@ -75,7 +75,7 @@ def test_journals_are_short_while_one_shard_lacks_room(tmp_path, monkeypatch):
     free_bytes = {"shard-1": 1 << 40, "shard-2": 0}
     reported = []
 
-    def is_due(saver, now, *, shards_have_room):
+    def is_due(saver, now, scale, *, shards_have_room):
         reported.append(shards_have_room)
         return bool(free_bytes["shard-2"]) and not shards_have_room
 
