@@ -144,7 +144,8 @@ class Counters:
         - ``diloco/participants``: number of learners in the newest merge.
         - ``diloco/steps_overwritten``: discarded inner steps, averaged over fragments.
         - ``diloco/merged_fraction``: tokens merged / tokens trained.
-        - ``diloco/learning_rate``: largest rate of the latest step, with damping. Absent if it is a tensor on a GPU.
+        - ``diloco/learning_rate``: largest rate of the latest step, with damping but without the warm-up of a learner
+          that joins late. Absent if it is a tensor on a GPU.
         - ``diloco/damping_factor``: factor by which damping has multiplied that rate, or 1.
         """
         held = [fragment.version.outer_step for fragment in fragments if fragment.version is not None]
