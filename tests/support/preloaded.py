@@ -102,6 +102,8 @@ def load() -> None:
     has_cuda = sys.modules["torch"].cuda.device_count() or "cuda_emulator" in sys.modules
     if importlib.util.find_spec("deepspeed") and not has_cuda:
         importlib.import_module("deepspeed")
+    if not has_cuda:  # Each launcher would import the CUDA build again, only to find no device.
+        importlib.import_module("hf_diloco.launcher.devices")._is_cpu_build = lambda: True
     num_threads = len(os.listdir("/proc/self/task"))
     assert num_threads == 1, f"an import has started {num_threads - 1} threads: this process can no longer be forked"
     _keep_operators_at_exit()
