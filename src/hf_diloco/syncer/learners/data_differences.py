@@ -30,13 +30,14 @@ def dataset_differences(
     if hello.data is None:
         return
     spec, state = data.as_stored(hello.data), data.state
-    if reason := data.why_reordered(learner_id, hello, _training_others(learner_id, members)):
+    others = _training_others(learner_id, members)
+    if reason := data.why_reordered(learner_id, hello, others):
         yield Difference("positions", reason)
     if known := state.datasets.get(spec.dataset):
         if conflict := position_conflict(spec, known.spec):
             yield Difference("positions", conflict)
         elif not (hello.has_own_data or hello.held):
-            yield from _other_files(spec, known, _training_others(learner_id, members))
+            yield from _other_files(spec, known, others)
         return
 
     previous = state.datasets[state.readers[learner_id].dataset] if learner_id in state.readers else None
@@ -52,7 +53,6 @@ def dataset_differences(
     if not hello.held:
         yield from _edited_copies(spec, data, members)
 
-    others = _training_others(learner_id, members)
     yield from _other_wholes(spec, state, others)
     common = (one for one in state.datasets.values() if _is_common(one, learner_id, others))
     if not hello.has_own_data and (other := next(common, None)):

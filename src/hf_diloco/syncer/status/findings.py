@@ -34,10 +34,11 @@ def _was_lost(row: LearnerStatus, status: Status) -> bool:
     """Return whether a learner that counted the epochs of its own data failed before their end, and did not return."""
     counts_own_epochs = not (status.coverage or status.recipe_steps or status.total_tokens)
     is_behind = (row.global_step or 0) < (1 - LENGTH_TOLERANCE) * status.outer_step
-    return counts_own_epochs and _has_failed(row) and is_behind
+    return counts_own_epochs and has_failed(row) and is_behind
 
 
-def _has_failed(row: LearnerStatus) -> bool:
+def has_failed(row: LearnerStatus) -> bool:
+    """Return whether a learner was evicted, or is absent although it had yet to finish."""
     return row.evicted or (row.state == "absent" and not row.finished)
 
 
@@ -46,7 +47,7 @@ def _was_displaced(dataset: Coverage, status: Status) -> bool:
     rows = [row for row in status.learners if row.learner_id in dataset.learner_ids]
     is_short = (dataset.num_unread or 0) > LENGTH_TOLERANCE * (dataset.num_examples or 0)
     others = [other for other in status.coverage if other is not dataset]
-    return is_short and bool(rows) and all(map(_has_failed, rows)) and any(map(_was_repeated, others))
+    return is_short and bool(rows) and all(map(has_failed, rows)) and any(map(_was_repeated, others))
 
 
 def _was_repeated(dataset: Coverage) -> bool:

@@ -8,7 +8,7 @@ from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.storage.resume_command import RunCommands
 from hf_diloco.storage.status_file import Status
-from hf_diloco.syncer.status.findings import left_out_lines, unread_partitions
+from hf_diloco.syncer.status.findings import has_failed, left_out_lines, unread_partitions
 from hf_diloco.syncer.status.scores import has_stopped_improving
 
 # Losses below this share of the planned tokens do not explain a shortfall.
@@ -95,7 +95,7 @@ def _was_cut_short(status: Status) -> bool:
     # The share of the shortfall would also count the tokens that a slow or small site was never going to train.
     if status.progress is None or status.progress >= 1 - LENGTH_TOLERANCE:
         return False
-    has_lost_learner = any(row.evicted or (row.state == "absent" and not row.finished) for row in status.learners)
+    has_lost_learner = any(map(has_failed, status.learners))
     # The final merges have the number after the last step.
     has_taken_all_steps = status.outer_step > (status.recipe_total_steps or math.inf)
     has_overwritten_work = num_lost < status.tokens.lost
@@ -129,11 +129,7 @@ def _num_lost_by_failures(status: Status) -> float:
 
 def interrupted_learners(status: Status) -> list[int]:
     """Return the learners of a finished run that restarted, were away for a while, were evicted, or did not return."""
-    return [
-        row.learner_id
-        for row in status.learners
-        if row.restarts or row.has_missed_steps or row.evicted or (row.state == "absent" and not row.finished)
-    ]
+    return [row.learner_id for row in status.learners if row.restarts or row.has_missed_steps or has_failed(row)]
 
 
 def name_learners(learner_ids: Sequence[int]) -> str:
