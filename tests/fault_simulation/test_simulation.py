@@ -64,6 +64,12 @@ def test_long_correct_runs_stay_within_the_limits_of_the_simulation():
 
 
 @pytest.mark.long
+def test_status_names_a_best_model_by_the_step_that_export_takes():
+    # In the first, a learner reports after the last checkpoint. In the second, a full disk refuses that checkpoint.
+    assert len(simulate("931045", "931102")) == 2
+
+
+@pytest.mark.long
 def test_no_ending_harms_the_model():
     output = output_of("endings")
     assert "0 of 23 seeds failed" in output

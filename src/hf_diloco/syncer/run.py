@@ -451,7 +451,9 @@ class RunCoordinator:
         self._handle(learner_id, message)
         self._perform(self.shared_progress.review(learner_id, message))
         step = self.step
-        self.catalog.scale = self.catalog.scale.following(self.outer_step, step, self.shared_progress.recipe.growth)
+        # The last merges are numbered after the last step, and a checkpoint of them must keep its name too.
+        outer_step = max(self.outer_step, self._merged_step)
+        self.catalog.scale = self.catalog.scale.following(outer_step, step, self.shared_progress.recipe.growth)
         self.evaluations.request_if_due(step)
 
     def _on_initial_model(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
@@ -760,12 +762,13 @@ class RunCoordinator:
             has_chosen_to_stop = self.has_stopped_early and any(one.score.metric for one in self.catalog.offers)
             if not has_chosen_to_stop:
                 self.data.warn_if_unread()
+        scale = self.catalog.scale
         if self.shared_progress.measure.num_recipe_steps:
-            self.catalog.scale = self.catalog.scale.ending(self._merged_step, self.step)
+            scale = scale.ending(self._merged_step, self.step)
         self.overlap.measure()
         self._auxiliary.finish()
         self.score_reports.poll()
-        self.checkpointer.write_complete(remote)
+        self.checkpointer.write_complete(remote, scale)
         self.score_reports.poll()
         warn_if_unrepaired(self.view, self._directory, self._tape)  # after old checkpoints are deleted
         self.saved = True

@@ -184,7 +184,7 @@ def test_stop_warns_until_training_has_repaired_an_average(caplog):
 def test_warning_of_an_average_names_the_last_checkpoint_before_it(caplog):
     run = after_long_absence()
     step_before = run.state.versions[0].outer_step
-    run.syncer.checkpointer.write_complete({})
+    run.syncer.checkpointer.write_complete({}, run.syncer.catalog.scale)
     run.run(until=240)
     run.syncer.save()
     assert caplog.text.rstrip().endswith(f"--checkpoint {step_before}")

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.storage import events
 from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.checkpoint import checkpoints_by_step, load_tensors
@@ -196,11 +197,15 @@ class Checkpointer:
         path = self._shards.checkpoint
         return 0 if path is None else max(checkpoints_by_step(path.parent), default=0)
 
-    def write_complete(self, remote: dict[int, RemoteFragment]) -> None:
-        """Write a full-model checkpoint synchronously, using the remote fragments from :meth:`collect`."""
+    def write_complete(self, remote: dict[int, RemoteFragment], scale: StepScale) -> None:
+        """Write a full-model checkpoint synchronously, using the remote fragments from :meth:`collect`.
+
+        ``scale`` may rename a stored checkpoint, so the catalog takes it only when commands can read it from the disk.
+        """
         self._catalog.end_checkpoint(stored_in(self._directory))
-        facts = self._flushed_facts(is_last=True)
+        facts = replace(self._flushed_facts(is_last=True), scale=scale)
         path = self._pending.retry(Write.CHECKPOINT, lambda: self._saver.write_now(facts, lambda: remote), self._wait)
+        self._catalog.scale = scale
         self._pending.update(Write.EVALUATED, None)
         self._record(path, facts.coverage, durable=True)
         self._catalog.close()

@@ -41,6 +41,7 @@ class ScoreReports:
         self._hosts: dict[int, str] = {}
         self._stages: dict[int, str] = {}
         self._offers: list[Offer] = []  # at the last announcement
+        self._scale = catalog.scale  # which named their steps
         self._announced: dict[int, ms.BestModel] = {}
         # These learners have left the run and evaluate the final model. Each heartbeat moves their deadline.
         self._deadlines: dict[int, float] = {}
@@ -99,9 +100,9 @@ class ScoreReports:
         rounds = self._rounds
         mean_step = sum(version.outer_step for version in rounds.current) / len(rounds.current)
         self._catalog.advance(mean_step, max(rounds.config.sync_every, rounds.effective_sync_every))
-        if self._catalog.offers == self._offers:
+        if self._catalog.offers == self._offers and self._catalog.scale == self._scale:
             return
-        self._offers = self._catalog.offers
+        self._offers, self._scale = self._catalog.offers, self._catalog.scale
         for offer in self._offers:
             if offer.score.metric:
                 self._announce(offer)
