@@ -5,24 +5,19 @@ import logging
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain
 from pathlib import Path
 
-import msgspec
-
-from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.data.leases.bookmark import Bookmark, read_bookmark
-from hf_diloco.data.leases.catalog import Catalog, digest_of
+from hf_diloco.data.leases.catalog import digest_of
 from hf_diloco.data.leases.coverage import Coverage, describe_sum
 from hf_diloco.data.leases.declaration import SAME_DATA
 from hf_diloco.data.leases.identity import describe_dataset, find_dataset
 from hf_diloco.data.leases.ledger import DataLedger
-from hf_diloco.data.leases.matching import changes, matched, reordered
+from hf_diloco.data.leases.matching import changes
 from hf_diloco.data.leases.state import DatasetState, DataState
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec, FileList
+from hf_diloco.protocol.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
 from hf_diloco.protocol.length import DataRead
 from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.protocol.syncer.view import RoundsView
@@ -30,6 +25,15 @@ from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.bad_data import BadData
+from hf_diloco.syncer.data.file_streams import (
+    harmful_change,
+    in_catalog,
+    reordered_sources,
+    start_from_bookmark,
+    why_bookmark_is_unusable,
+    with_seed_of,
+)
+from hf_diloco.syncer.data.replay import record_merge_in, replay_data, since_last_beginning
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +69,7 @@ class Distribution:
 
     def recount(self, tape: Iterable[events.Event], merges: Sequence[events.Round]) -> None:
         """Build the data assignments again from the whole tape, skipping merges that were lost."""
-        self.restore(DataState(), _since_last_beginning(tape), merges)
+        self.restore(DataState(), since_last_beginning(tape), merges)
 
     @property
     def stop_reason(self) -> str | None:
@@ -90,7 +94,7 @@ class Distribution:
         spec = self.as_stored(hello.data)._replace(start=start)
         if spec.order != "stream" or spec.dataset in self.state.datasets or self._continues_in_order(hello, spec):
             return None
-        reason = _why_bookmark_is_unusable(hello.bookmark, spec)
+        reason = why_bookmark_is_unusable(hello.bookmark, spec)
         return reason and (
             f"{reason} To read the stream from its start, set ignore_data_skip=True in Trainer, or load only the "
             "checkpoint's weights."
@@ -112,7 +116,7 @@ class Distribution:
             ]
         for data in continued:
             is_shared = not set(others).isdisjoint(data.learner_ids)
-            if change := _harmful_change(data, hello.data.shards, is_shared=is_shared):
+            if change := harmful_change(data, hello.data.shards, is_shared=is_shared):
                 return (
                     f"Its training stream has the run's files, but {change}, so a partly read file would continue at "
                     "the wrong example. Restore the stream's shuffle, skip, filters and packing, and seed any random "
@@ -153,9 +157,9 @@ class Distribution:
             spec = spec.in_units_of(self._ledger.state.datasets[spec.dataset].spec)
         elif spec.shards is not None and spec.start:  # `why_unresumable` has checked the bookmark
             bookmark = hello.bookmark
-            spec = _with_seed_of(bookmark, spec)
-            _start_from(self._ledger, bookmark, spec)
-            spec = _in_catalog(spec, self._ledger.state.datasets[spec.dataset]) or spec
+            spec = with_seed_of(bookmark, spec)
+            start_from_bookmark(self._ledger, bookmark, spec)
+            spec = in_catalog(spec, self._ledger.state.datasets[spec.dataset]) or spec
         if spec.shards is not None:
             spec = self._with_file_changes(learner_id, spec, keeps_keys=bool(bookmark))
         plan = self._ledger.join(learner_id, hello.incarnation, spec, machine=hello.host.partition(",")[0])
@@ -315,9 +319,9 @@ class Distribution:
             return spec._replace(dataset=known, shards=None)
         if spec.shards is None:
             return spec._replace(dataset=f"{spec.dataset}-whole") if spec.dataset in datasets else spec
-        same_files = [(own, data) for data in datasets.values() if (own := _in_catalog(spec, data))]
+        same_files = [(own, data) for data in datasets.values() if (own := in_catalog(spec, data))]
         for own, data in same_files:
-            if not _reordered(data, spec.shards):
+            if not reordered_sources(data, spec.shards):
                 return own
         if same_files and not spec.is_own:
             return same_files[0][0]
@@ -359,115 +363,7 @@ class Distribution:
 
     def record_merge(self, merge: events.Round) -> None:
         """Mark the examples of a merge as trained. Call this after the merge is recorded on the event tape."""
-        _record_merge(self._ledger, merge)
-
-
-def replay_data(
-    config: SyncerConfig, state: DataState, since: Iterable[events.Event], merges: Sequence[events.Round]
-) -> DataLedger:
-    """Return the ledger of ``state`` after the events ``since``, of whose merges only ``merges`` count."""
-    ledger = DataLedger(config, copy.deepcopy(state))
-    kept = {(merge.fragment_index, merge.version) for merge in merges}
-    is_void = False
-    for event in since:
-        match event:
-            case events.Start():
-                ledger.on_restart()
-                is_void = False
-            case events.Round() if (event.fragment_index, event.version) in kept:
-                _record_merge(ledger, event)
-            case events.Round():  # lost or rolled back, which also voids this syncer's later data events
-                is_void = True
-            case events.Extended():  # only seen when the whole tape is read again
-                ledger.state.set_epochs(event.num_epochs, has_new_data=event.has_new_data)
-            case events.DataJoin():
-                if event.bookmark and event.spec.dataset not in ledger.state.datasets:
-                    _start_from(ledger, event.bookmark, event.spec)
-                ledger.join(event.learner_id, event.incarnation, event.spec)
-            case events.Data() if not is_void and event.learner_id in ledger.state.readers:
-                ledger.record(event.learner_id, event.report.as_message())
-            case events.Quarantined() if event.item.dataset in ledger.state.datasets:
-                ledger.skip(event.item)
-    ledger.on_restart()
-    return ledger
-
-
-def _since_last_beginning(tape: Iterable[events.Event]) -> Iterator[events.Event]:
-    """Omit the events of beginnings that were abandoned, whose learners may have had other positions in the data."""
-    remaining = iter(tape)
-    before_first_merge: list[events.Event] = []
-    for event in remaining:
-        if isinstance(event, events.Layout):
-            before_first_merge.clear()
-        before_first_merge.append(event)
-        if isinstance(event, events.Round):
-            break
-    return chain(before_first_merge, remaining)
-
-
-def _record_merge(ledger: DataLedger, merge: events.Round) -> None:
-    for one in merge.participants:
-        ledger.merged(one.learner_id, one.incarnation, merge.fragment_index, one.at_step, one.steps)
-
-
-def _in_catalog(spec: DataSpec, data: DatasetState) -> DataSpec | None:
-    """Describe a stream as a reader of a dataset, if the two have files in common."""
-    files = data.catalog and spec.shards and matched(data.catalog, spec.shards)
-    return spec._replace(dataset=data.spec.dataset, shards=files) if files else None
-
-
-def _reordered(data: DatasetState, files: FileList) -> dict[int, str]:
-    if data.catalog is None or (own := matched(data.catalog, files)) is None:
-        return {}
-    return reordered(data.catalog, own)
-
-
-def _harmful_change(data: DatasetState, files: FileList, *, is_shared: bool = False) -> str | None:
-    """Describe a change of preprocessing in a source that has a partly trained file, or that others are reading."""
-    changed = _reordered(data, files).items()
-    return next((text for number, text in changed if is_shared or data.has_partly_trained_file(number)), None)
-
-
-def _why_bookmark_is_unusable(bookmark: str, spec: DataSpec) -> str | None:
-    if spec.shards is None:
-        if not bookmark:
-            return None
-        return "Its checkpoint has read the stream file by file, which this stream does not allow. Restore the stream."
-    if not bookmark:
-        return (
-            "Its checkpoint is from plain training, so it has no position in a partition of these files. To continue "
-            "at the right example, remove shard_dataset: the syncer divides the stream."
-        )
-    data = read_bookmark(bookmark, _with_seed_of(bookmark, spec))
-    if data is None:
-        return "The position that its checkpoint holds is damaged, or belongs to another stream. Resume from another."
-    if _in_catalog(spec, data) is None:
-        return (
-            "Its checkpoint holds a position in other files, so any examples that both streams have would be trained "
-            "on again. Use the files and the partition of the learner that saved it."
-        )
-    if change := _harmful_change(data, spec.shards):
-        return (
-            f"Its training stream has the files of its checkpoint, but {change}, so a partly read file would continue "
-            "at the wrong example. Restore the stream's shuffle, skip, filters and packing."
-        )
-    return None
-
-
-def _with_seed_of(bookmark: str, spec: DataSpec) -> DataSpec:
-    """Give a stream the seed of the order that a bookmark refers to. An unseeded script has another in each process."""
-    position, _, files = bookmark.partition("\n")
-    try:
-        start = msgspec.json.decode(position, type=Bookmark).start
-        return spec._replace(seed=msgspec.json.decode(files, type=Catalog).seed - start)
-    except msgspec.DecodeError:
-        return spec
-
-
-def _start_from(ledger: DataLedger, bookmark: str, spec: DataSpec) -> None:
-    data = read_bookmark(bookmark, spec)
-    assert data is not None
-    ledger.adopt(data)
+        record_merge_in(self._ledger, merge)
 
 
 def _is_valid(spec: DataSpec) -> bool:

@@ -18,7 +18,7 @@ from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import History, SavedRun, latest_run
 from hf_diloco.storage.tape_parts import whole_bytes
-from hf_diloco.syncer.data.distribution import replay_data
+from hf_diloco.syncer.data.replay import replay_data
 from hf_diloco.syncer.history.extension import with_length_of
 from hf_diloco.syncer.status.accounting import Ledger
 
