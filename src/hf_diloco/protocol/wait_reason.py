@@ -59,7 +59,7 @@ class _Wording(NamedTuple):
 
 _EVICT = "To go on without it, run `hf-diloco evict {run_dir} {id}` on the syncer's machine."
 _EVICT_WITH_LOSS = "If it is stuck, `hf-diloco evict {run_dir} {id}` ends the wait and discards its unmerged work."
-_START_ANY = "Start one. To end without it, run `hf-diloco stop {run_dir}` on the syncer's machine."
+_START_ANY = "Start one if none is starting. To end without it, run `hf-diloco stop {run_dir}` on the syncer's machine."
 _READMIT = "Learner {id} is evicted. To let it join again, run `hf-diloco evict {run_dir} {id} --undo`."
 _STOP_SYNCER = "The run is saved, so you can stop the syncer."
 

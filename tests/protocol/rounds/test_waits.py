@@ -123,5 +123,7 @@ def test_evicted_learner_is_neither_to_be_restarted_nor_evicted():
     waits = [Wait(2, WaitReason.RESTART), Wait(7, WaitReason.RESTART)]
     assert "`hf-diloco evict 'my {run}' 7`" in describe(waits, 0, "my {run}", evicted=[2])
     text = describe(waits[:1], 0, "run", evicted=[2])
-    assert text.startswith("The run waits for a learner to continue the training. There is no time limit. Start one.")
+    assert text.startswith(
+        "The run waits for a learner to continue the training. There is no time limit. Start one if none is starting."
+    )
     assert text.endswith("Learner 2 is evicted. To let it join again, run `hf-diloco evict run 2 --undo`.")
