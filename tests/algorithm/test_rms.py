@@ -146,6 +146,16 @@ def test_noisy_damped_step_is_shortened(arithmetic, size, boost):
     torch.testing.assert_close(step, boost * size * value)
 
 
+@pytest.mark.parametrize(
+    ("num_learners", "is_from_scratch", "power"),
+    [(2, True, 1 / 3), (4, True, 1 / 3), (5, True, 5 / 12), (11, True, 11 / 12), (13, True, 1), (13, False, 1 / 3)],
+)
+def test_only_a_large_fleet_from_scratch_shortens_a_step_further(arithmetic, num_learners, is_from_scratch, power):
+    layout, value = FragmentLayout.build({"bias": (8,)}, 1), torch.ones(8)
+    step = outer_step(arithmetic, layout, value, 0.5 * value, num_learners, damping=Damping(0.5, 32, is_from_scratch))
+    torch.testing.assert_close(step, 0.5**power * value)
+
+
 @pytest.mark.parametrize(("at_step", "boost"), [(143, 1), (144, FULL_BOOST)])
 def test_large_updates_that_agree_are_boosted_only_after_six_intervals(arithmetic, at_step, boost):
     value = torch.ones(8)

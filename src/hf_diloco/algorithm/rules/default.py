@@ -16,7 +16,8 @@ from the *size* σ of the noise in D. The learners trained at c times their rate
     b ← μb + D
     Θ ← Θ - √s B (D + μb) / z
 
-A fragment with an adapter has its own boost, and no momentum.
+In a run from scratch, the lower bound of B falls from c^(1/3) on four learners to c on twelve. A fragment with an
+adapter has its own boost, and no momentum.
 
 Little noise means a low learning rate, where progress is limited by the length of the steps. Adam on the combined batch
 would gain more from its lower noise than the merge does, so the boost and the momentum lengthen the step.
@@ -49,6 +50,7 @@ UNBOOSTED_SIZE = 0.085  # after that many steps
 # These two were fitted to DPO at a low rate, whose progress changes by twice as much as the boost.
 BOOST_EXPONENT = 0.15
 ADAPTER_BOOST_EXPONENT = 0.22
+LARGE_FLEET = 12  # learners
 NUM_AGREEING_INTERVALS = 6  # The first updates agree whatever their noise, and a boost would make them overshoot.
 
 MAX_MOMENTUM = 0.7
@@ -100,7 +102,7 @@ class DefaultRule(Rule):
             wanted = math.pow(UNBOOSTED_SIZE * math.sqrt(max(context.num_steps, 1) / USUAL_STEPS) / size, 0.4)
             limit = math.pow(context.num_learners, BOOST_EXPONENT)
         boost = min(wanted, limit, 2 - 1 / math.sqrt(context.num_learners))
-        least = math.pow(rate_factor, 1 / 3)  # Only a step that whitening lengthens is shortened.
+        least = _least_boost(context)
         return max(1 + self.config.outer_boost * (max(boost, least) - 1), least)
 
     def _equalize(self, update: MergedUpdate, context: Context, boost: float) -> None:
@@ -128,3 +130,14 @@ class DefaultRule(Rule):
         if self.config.outer_boost == 0:  # With this setting, momentum changes only the direction.
             return length_ratio
         return 1 / math.sqrt((1 + momentum) ** 2 + momentum**4 / (1 - momentum**2))
+
+
+def _least_boost(context: Context) -> float:
+    """Return the lower bound of B. Only a step that whitening lengthens is shortened."""
+    if context.damping is None:
+        return 1.0
+    power = 1 / 3
+    # Shorter steps help a large fleet that trains from scratch, but harm a small fleet and a fine-tuning.
+    if context.damping.is_from_scratch:
+        power = min(max(context.num_learners / LARGE_FLEET, power), 1.0)
+    return math.pow(context.damping.rate_factor, power)
