@@ -1,14 +1,13 @@
 """Tests that the run format is raised whenever the last release might not be able to read a run."""
 
 import json
-import typing
 from pathlib import Path
 
 import pytest
 from stored_types import stored_kinds, stored_types
 from support.stored_runs import RELEASES
 
-from hf_diloco.protocol.messages import Message
+from hf_diloco.protocol.message_json import KINDS
 
 pytestmark = pytest.mark.fast
 
@@ -26,4 +25,4 @@ def test_changed_record_types_need_a_new_format():
 def test_no_message_is_stored():
     stored = {kind.__name__: kind for kind in stored_kinds()}
     assert "DataSpec" in stored
-    assert not set(stored.values()) & set(typing.get_args(Message)), "Give the stored record a type of its own."
+    assert not set(stored.values()) & set(KINDS.values()), "Give the stored record a type of its own."

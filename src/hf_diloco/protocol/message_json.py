@@ -2,17 +2,17 @@
 
 import dataclasses
 import math
-import typing
 from typing import Any
 
 import msgspec
 
 from hf_diloco.core.scalars import plain
 from hf_diloco.errors import MessageError
-from hf_diloco.protocol.messages import Message
+from hf_diloco.protocol.messages import Message, Stamped
+from hf_diloco.protocol.messages.base import SUBCLASSES
 
-_KINDS: dict[str, type] = {kind.__name__: kind for kind in typing.get_args(Message)}
-_FIELDS = {name: {field.name for field in dataclasses.fields(kind)} for name, kind in _KINDS.items()}
+KINDS = {kind.__name__: kind for kind in SUBCLASSES if kind is not Stamped}
+_FIELDS = {name: {field.name for field in dataclasses.fields(kind)} for name, kind in KINDS.items()}
 
 
 def to_wire(message: Message) -> dict[str, Any]:
@@ -28,12 +28,12 @@ def from_wire(values: Any) -> Message:
         MessageError: The kind is unknown, or a field is missing, unknown, of the wrong type or out of range.
     """
     kind = str(values.get("kind")) if isinstance(values, dict) else type(values).__name__
-    if not isinstance(values, dict) or kind not in _KINDS:
+    if not isinstance(values, dict) or kind not in KINDS:
         raise MessageError(f"Unknown message {kind[:40]!r}. Install the same version of hf-diloco on both sides.")
     if unknown := values.keys() - _FIELDS[kind] - {"kind"}:
         raise MessageError(f"{kind} has no field {sorted(unknown)[0]!r}")
     try:
-        message: Message = msgspec.convert(values, _KINDS[kind])
+        message = msgspec.convert(values, KINDS[kind])
     except (msgspec.ValidationError, OverflowError) as error:
         raise MessageError(f"Invalid {kind} message: {error}") from None
     for name, value in values.items():

@@ -1,16 +1,17 @@
 """Messages between learners and the syncer.
 
-Each message is a frozen dataclass, serialized by :mod:`hf_diloco.protocol.message_json`. Some have a payload (one uint8
-tensor). Messages with a payload, even an empty one, arrive in order. Messages without one may overtake them.
+Each message is a subclass of ``Message``, serialized by :mod:`hf_diloco.protocol.message_json`. Some have a payload
+(one uint8 tensor). Messages with a payload, even an empty one, arrive in order. Messages without one may overtake them.
 
-The modules of this package group the messages by job. Add a new message to its module and to ``Message``.
+The modules of this package group the messages by job.
 """
 
-# ruff: noqa: F403, F405
+# ruff: noqa: F403
 
 from typing import NamedTuple
 
 from hf_diloco.protocol.messages.auxiliary import *
+from hf_diloco.protocol.messages.base import Message as Message
 from hf_diloco.protocol.messages.data import *
 from hf_diloco.protocol.messages.ending import *
 from hf_diloco.protocol.messages.initial_model import *
@@ -21,19 +22,6 @@ from hf_diloco.protocol.messages.routing import *
 from hf_diloco.protocol.messages.script_results import *
 from hf_diloco.protocol.messages.training import *
 from hf_diloco.protocol.messages.versions import *
-
-Message = (
-    Probe | SendProbes
-    | Hello | Welcome | CheckpointAhead | SendFileKeys | Refused | Start
-    | SendValues | OfferBase | SupplyFragment | SupplyFile | Supplied
-    | SupplyAuxiliary | NeedAuxiliary | AuxiliaryChanged | AuxiliaryUpdate | AuxiliaryReceived | Amended
-    | Progress | Alive | SetSchedule | ScheduleApplied | Evaluate | Evaluated | TrainUntil
-    | EvaluationBegins | ScriptEvaluated | BestModel | NeedBestPart | BestPart | ScriptWarning | Waiting | Notice
-    | Ask | Update | UpdateRefused | WasReset | RoundClosed | Publication | Applied | NeedFull
-    | DataReport | DataRequest | DataLease | TrainedExamples
-    | MayEnd | AllMerged | Leaving | Goodbye | Stop | Suspend | Stay | Staying | Released
-    | ShardRoutes | Attach | Attached | ShardControl
-)  # fmt: skip
 
 
 class Send(NamedTuple):

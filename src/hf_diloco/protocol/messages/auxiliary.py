@@ -1,11 +1,11 @@
 """Messages about auxiliary state. See :mod:`hf_diloco.core.auxiliary`."""
 
-from dataclasses import dataclass
 from typing import Literal
 
+from hf_diloco.protocol.messages.base import Message
 
-@dataclass(frozen=True, kw_only=True)
-class SupplyAuxiliary:
+
+class SupplyAuxiliary(Message):
     """Transfers one tensor to a new run, or from the run to a learner. The payload contains the tensor's bytes."""
 
     name: str
@@ -16,8 +16,7 @@ class SupplyAuxiliary:
     is_omitted: bool = False  # The payload leaves out the values that the syncer has.
 
 
-@dataclass(frozen=True, kw_only=True)
-class NeedAuxiliary:
+class NeedAuxiliary(Message):
     """Requests the run's auxiliary state, for a learner that joins or is reset.
 
     The syncer replies with one ``SupplyAuxiliary`` for each tensor that the learner must replace, and ``Supplied``.
@@ -30,15 +29,13 @@ class NeedAuxiliary:
     checkpoint_key: str = ""  # The key in `Hello` is the run's instead, as soon as the first fragment has arrived.
 
 
-@dataclass(frozen=True, kw_only=True)
-class AuxiliaryChanged:
+class AuxiliaryChanged(Message):
     """Names changed tensors whose values may take long to follow, so that the syncer knows what its model lacks."""
 
     names: tuple[str, ...]
 
 
-@dataclass(frozen=True, kw_only=True)
-class AuxiliaryUpdate:
+class AuxiliaryUpdate(Message):
     """Uploads tensors that training has changed. The payload is in safetensors format."""
 
     occasion: Literal["training", "leaving", "finished"] = "training"
@@ -48,11 +45,9 @@ class AuxiliaryUpdate:
     is_oversized: bool = False  # They are too large to be sent during training, or to be averaged.
 
 
-@dataclass(frozen=True, kw_only=True)
-class AuxiliaryReceived:
+class AuxiliaryReceived(Message):
     """Acknowledges an ``AuxiliaryUpdate`` from after a learner's last step, or a saved amendment."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class Amended:
+class Amended(Message):
     """Ends the amendment that ``Goodbye.will_amend`` has announced. The payload is empty."""

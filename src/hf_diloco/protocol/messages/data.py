@@ -1,13 +1,11 @@
 """Messages that distribute the training data."""
 
-from dataclasses import dataclass
-
 from hf_diloco.core.spans import Spans
 from hf_diloco.protocol.data_records import DataFault, FileWant, Lease, Spare, StepData
+from hf_diloco.protocol.messages.base import Message
 
 
-@dataclass(frozen=True, kw_only=True)
-class DataReport:
+class DataReport(Message):
     """Reports the data used by a learner's latest steps. It is sent before the updates that include those steps."""
 
     first_record: int  # `steps[0]` has this index among all records of this process.
@@ -18,7 +16,6 @@ class DataReport:
     settled_until: int = 0  # All inner steps up to this one are merged or discarded.
 
 
-@dataclass(frozen=True, kw_only=True)
 class DataRequest(DataReport):
     """A data report that also requests more training data. Each learner has at most one request in flight."""
 
@@ -35,8 +32,7 @@ class DataRequest(DataReport):
     num_bad_batches: int = 0  # It has received this many `DataLease.bad_batches` on its present connection.
 
 
-@dataclass(frozen=True, kw_only=True)
-class DataLease:
+class DataLease(Message):
     """Assigns ranges of training examples to a learner, in reply to a :class:`DataRequest`."""
 
     number: int
@@ -62,8 +58,7 @@ class DataLease:
         return tuple(span for lease in self.leases for span in lease.spans)
 
 
-@dataclass(frozen=True, kw_only=True)
-class TrainedExamples:
+class TrainedExamples(Message):
     """Reports a sample of the examples that a learner has trained on since its previous report."""
 
     digests: tuple[int, ...]  # The sample holds every digest that is below `limit`.

@@ -1,27 +1,23 @@
 """Messages with which a learner leaves or a run ends."""
 
-from dataclasses import dataclass
-
+from hf_diloco.protocol.messages.base import Message
 from hf_diloco.protocol.messages.versions import Version
 
 
-@dataclass(frozen=True, kw_only=True)
-class MayEnd:
+class MayEnd(Message):
     """Asks for all steps to be merged, because the script may end after this epoch. Repeated until it is answered."""
 
     num_epochs: int
     is_settled: bool  # The learner has no unmerged steps.
 
 
-@dataclass(frozen=True, kw_only=True)
-class AllMerged:
+class AllMerged(Message):
     """Answers :class:`MayEnd` with the versions to wait for. There are none for a learner whose work is not wanted."""
 
     versions: tuple[Version, ...]
 
 
-@dataclass(frozen=True, kw_only=True)
-class Leaving:
+class Leaving(Message):
     """Announces that the learner has stopped training, and asks for its remaining steps to be merged."""
 
     reason: str
@@ -29,8 +25,7 @@ class Leaving:
     seconds: float = 0.0  # It waits this long for the merges.
 
 
-@dataclass(frozen=True, kw_only=True)
-class Goodbye:
+class Goodbye(Message):
     """The last message before a learner disconnects. Sent with an empty payload so it cannot overtake updates."""
 
     reason: str
@@ -43,32 +38,27 @@ class Goodbye:
     may_skip_evaluation: bool = False  # Its script evaluates after the training, if it does so at all.
 
 
-@dataclass(frozen=True, kw_only=True)
-class Stop:
+class Stop(Message):
     """Tells a learner to stop training at the next step boundary and wait for the final parameters."""
 
     reason: str
 
 
-@dataclass(frozen=True, kw_only=True)
-class Suspend:
+class Suspend(Message):
     """Tells a learner to merge its steps, save a checkpoint and exit, because the run is stopped before its end."""
 
     seconds: float  # The syncer merges updates for this much longer.
 
 
-@dataclass(frozen=True, kw_only=True)
-class Stay:
+class Stay(Message):
     """Tells a learner to evaluate the run's last model before it disconnects."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class Staying:
+class Staying(Message):
     """Reports that a learner has sent everything but its goodbye, and waits as :class:`Stay` has told it to."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class Released:
+class Released(Message):
     """Tells a learner that the final model is saved and that it may exit.
 
     The optional payload contains the model's final buffers in safetensors format.

@@ -1,11 +1,11 @@
 """Messages with which the first learner supplies the initial model."""
 
-from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from hf_diloco.protocol.messages.base import Message
 
-@dataclass(frozen=True, kw_only=True)
-class SendValues:
+
+class SendValues(Message):
     """Requests the initial parameters from the first learner."""
 
     wants_offer: bool = False  # The learner answers with `OfferBase` instead, and is then asked again.
@@ -24,8 +24,7 @@ class BaseTensor(NamedTuple):
     start: int = 0  # They begin at this index of the model's flattened tensor.
 
 
-@dataclass(frozen=True, kw_only=True)
-class OfferBase:
+class OfferBase(Message):
     """Lists the tensors that the syncer may find elsewhere. Its empty payload keeps it behind the probes."""
 
     name: str  # The script has loaded this Hub id or directory.
@@ -34,8 +33,7 @@ class OfferBase:
     num_changed_bytes: int = 0  # This much is in none of the files, not counting adapters.
 
 
-@dataclass(frozen=True, kw_only=True)
-class SupplyFragment:
+class SupplyFragment(Message):
     """Uploads the initial parameters of one fragment. The payload is fp32, or bf16 if that is lossless."""
 
     fragment_index: int
@@ -43,15 +41,13 @@ class SupplyFragment:
     omitted: tuple[str, ...] = ()  # The payload leaves out the values of these tensors that the syncer has.
 
 
-@dataclass(frozen=True, kw_only=True)
-class SupplyFile:
+class SupplyFile(Message):
     """Uploads a file to export with the weights, such as config.json. The payload is the file's content."""
 
     name: str
 
 
-@dataclass(frozen=True, kw_only=True)
-class Supplied:
+class Supplied(Message):
     """Marks the end of the initial model transfer. Sent with an empty payload so it cannot overtake earlier data."""
 
     global_step: int = 0  # The parameters come from a checkpoint of this step.

@@ -1,11 +1,12 @@
 """Messages with which a learner joins a run."""
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import field
 
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.data_records import DataPlan, DataSpec, FileList
+from hf_diloco.protocol.messages.base import Message
 from hf_diloco.protocol.messages.measuring import Stamped
 from hf_diloco.protocol.messages.versions import Rounding, Version
 from hf_diloco.protocol.recipe_batch import RecipePosition
@@ -14,8 +15,7 @@ from hf_diloco.protocol.schedule import Schedule, StepSpec, TrainingSpec
 from hf_diloco.protocol.traits import FrozenTensor, Trait, WeightsOrigin
 
 
-@dataclass(frozen=True, kw_only=True)
-class Hello:
+class Hello(Message):
     """The learner's first message on every connection."""
 
     incarnation: str  # This identifies the learner process and its run, and stays the same after reconnecting.
@@ -93,7 +93,6 @@ class Hello:
         return [[*arrival, 1] if index in self.kept else arrival for index, arrival in enumerate(arrivals)]
 
 
-@dataclass(frozen=True, kw_only=True)
 class Welcome(Stamped):
     """Admits the learner and sends it the run's settings."""
 
@@ -123,22 +122,19 @@ class Welcome(Stamped):
     wants_files: bool = False  # The learner should send its tokenizer, which is not the one that the run began with.
 
 
-@dataclass(frozen=True, kw_only=True)
-class CheckpointAhead:
+class CheckpointAhead(Message):
     """Tells a joining learner that its checkpoint holds steps that the run lacks. It precedes all publications."""
 
     accounted: tuple[Work, ...] = ()  # Each fragment already includes this work. If it is empty, the rest is lost.
 
 
-@dataclass(frozen=True, kw_only=True)
-class SendFileKeys:
+class SendFileKeys(Message):
     """Asks a learner to repeat its ``Hello`` with ``other_files``, because the run knows files by other keys."""
 
     versions: tuple[int, ...]  # See `FileList.version`.
 
 
-@dataclass(frozen=True, kw_only=True)
-class Refused:
+class Refused(Message):
     """Tells a learner that the syncer has rejected it, and why."""
 
     reason: str  # The text gives the cause and the remedy.
@@ -147,8 +143,7 @@ class Refused:
     is_final: bool = False  # The same command would be rejected again.
 
 
-@dataclass(frozen=True, kw_only=True)
-class Start:
+class Start(Message):
     """Tells a learner to start training. It is sent once enough learners have the initial parameters."""
 
     outer_step: int  # The run has reached this step.

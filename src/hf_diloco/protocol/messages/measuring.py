@@ -1,7 +1,9 @@
 """Messages from which both sides measure their link."""
 
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import NamedTuple
+
+from hf_diloco.protocol.messages.base import Message
 
 
 class Stamp(NamedTuple):
@@ -14,14 +16,12 @@ class Stamp(NamedTuple):
     arrived_at: float | None = None  # The receiver's link sets this, before the message waits in a queue.
 
 
-@dataclass(frozen=True, kw_only=True)
-class Stamped:
+class Stamped(Message):
     """A message from which the receiver measures the link. See :mod:`hf_diloco.protocol.link_meter`."""
 
     stamp: Stamp | None = field(default=None, compare=False, repr=False)
 
 
-@dataclass(frozen=True, kw_only=True)
 class Probe(Stamped):
     """Measures the upload, and the download when the syncer echoes it. One without a payload announces the others."""
 
@@ -29,6 +29,5 @@ class Probe(Stamped):
     is_result: bool = False  # This probe answers the last echo, so that its stamp reports the download rate.
 
 
-@dataclass(frozen=True, kw_only=True)
-class SendProbes:
+class SendProbes(Message):
     """Asks a learner to repeat the probes with which it answered :class:`Welcome`."""

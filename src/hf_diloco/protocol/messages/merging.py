@@ -1,13 +1,11 @@
 """Messages of a merge round, from the request for an update to the new version of the fragment."""
 
-from dataclasses import dataclass
-
 from hf_diloco.protocol.discard_reason import DiscardReason
+from hf_diloco.protocol.messages.base import Message
 from hf_diloco.protocol.messages.measuring import Stamped
 from hf_diloco.protocol.messages.versions import NO_VERSION, CatchUp, RoundId, Rounding, Version
 
 
-@dataclass(frozen=True, kw_only=True)
 class Ask(Stamped):
     """Asks a learner to send its update for a fragment at the next step boundary."""
 
@@ -20,7 +18,6 @@ class Ask(Stamped):
     slowdown: float = 1.0  # If its copies are limited, this learner's steps take this many times as long as the run's.
 
 
-@dataclass(frozen=True, kw_only=True)
 class Update(Stamped):
     """A learner's pseudogradient for one fragment, in reply to :class:`Ask`. The payload is empty if ``steps`` is 0."""
 
@@ -42,8 +39,7 @@ class Update(Stamped):
     found_summary_inflated: bool = False  # It has refused the run's summary as far above its own gradients.
 
 
-@dataclass(frozen=True, kw_only=True)
-class UpdateRefused:
+class UpdateRefused(Message):
     """Notifies a learner that its update was invalid and will not be merged."""
 
     round: RoundId
@@ -53,15 +49,13 @@ class UpdateRefused:
     discard_reason: DiscardReason = DiscardReason.FAULT  # It reports the discarded tokens with this reason.
 
 
-@dataclass(frozen=True, kw_only=True)
-class WasReset:
+class WasReset(Message):
     """Reports when the learner was reset to the global parameters, so that a replay can repeat it."""
 
     at_step: int  # This process had completed this many inner steps.
 
 
-@dataclass(frozen=True, kw_only=True)
-class RoundClosed:
+class RoundClosed(Message):
     """Notifies learners that a round has closed: pending requests are cancelled and late updates are discarded."""
 
     round: RoundId
@@ -69,7 +63,6 @@ class RoundClosed:
     is_missed: bool = False  # The recipient's update has not arrived. If it does, another `RoundClosed` follows.
 
 
-@dataclass(frozen=True, kw_only=True)
 class Publication(Stamped):
     """Publishes a new version of a fragment.
 
@@ -101,7 +94,6 @@ class Publication(Stamped):
         return self.rounding.is_difference if self.rounding else self.base is not None
 
 
-@dataclass(frozen=True, kw_only=True)
 class Applied(Stamped):
     """Acknowledges that the learner has applied a global update."""
 
@@ -113,8 +105,7 @@ class Applied(Stamped):
     rounding: Rounding | None = None  # The learner repeats that of the `Publication`.
 
 
-@dataclass(frozen=True, kw_only=True)
-class NeedFull:
+class NeedFull(Message):
     """Requests a full copy of a fragment. Sent when a global update has a mismatched base version or checksum."""
 
     fragment_index: int

@@ -1,8 +1,8 @@
 """Messages that connect a learner to the shards of the syncer."""
 
-from dataclasses import dataclass
 from typing import NamedTuple
 
+from hf_diloco.protocol.messages.base import Message
 from hf_diloco.protocol.messages.measuring import Stamped
 
 
@@ -15,30 +15,26 @@ class ShardEndpoint(NamedTuple):
     fingerprint: str | None  # Its TLS certificate has this fingerprint.
 
 
-@dataclass(frozen=True, kw_only=True)
-class ShardRoutes:
+class ShardRoutes(Message):
     """Tells a learner the addresses of the known shards. Sessions are explained in :mod:`hf_diloco.protocol.shards`."""
 
     session: str
     endpoints: tuple[ShardEndpoint, ...]
 
 
-@dataclass(frozen=True, kw_only=True)
-class Attach:
+class Attach(Message):
     """Tells a shard which session the learner's subsequent messages belong to. The payload is empty."""
 
     session: str
 
 
-@dataclass(frozen=True, kw_only=True)
-class Attached:
+class Attached(Message):
     """A shard's reply to :class:`Attach`, listing the fragments that it serves. The payload is empty."""
 
     session: str
     fragment_indices: tuple[int, ...]
 
 
-@dataclass(frozen=True, kw_only=True)
 class ShardControl(Stamped):
     """Wraps a message from :mod:`hf_diloco.protocol.shard_messages`. The payload is usually empty."""
 

@@ -2,8 +2,9 @@
 
 import hashlib
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Literal, NamedTuple
+
+from hf_diloco.protocol.messages.base import Message
 
 # These are a learner's own parameters, the global model during the run, and the global model that the run has saved.
 EvaluatedModel = Literal["local", "global", "final"]
@@ -60,15 +61,13 @@ class Score(NamedTuple):
     stops_training: bool = False
 
 
-@dataclass(frozen=True, kw_only=True)
-class EvaluationBegins:
+class EvaluationBegins(Message):
     """Asks the syncer to keep the weights that a learner evaluates until their score arrives."""
 
     weights: WeightsId
 
 
-@dataclass(frozen=True, kw_only=True)
-class ScriptEvaluated:
+class ScriptEvaluated(Message):
     """Reports a script's latest evaluation, and the best checkpoint in its output directory."""
 
     latest: Score | None = None
@@ -81,8 +80,7 @@ class ScriptEvaluated:
     first_syncer: int = 0  # This is the incarnation of the first syncer that has welcomed the learner's process.
 
 
-@dataclass(frozen=True, kw_only=True)
-class BestModel:
+class BestModel(Message):
     """Tells a learner about the best model of its stage."""
 
     cost: float  # This is the script's metric, with the sign that makes lower values better.
@@ -91,21 +89,18 @@ class BestModel:
     digest: str = ""  # It identifies the syncer's copy. It is empty if there is none, or if the final model is best.
 
 
-@dataclass(frozen=True, kw_only=True)
-class NeedBestPart:
+class NeedBestPart(Message):
     """Asks for a part of the syncer's copy of a :class:`BestModel`. A learner sends it after its goodbye."""
 
     digest: str
     fragment_index: int | None  # None stands for the buffers and frozen parameters that training has changed.
 
 
-@dataclass(frozen=True, kw_only=True)
-class BestPart:
+class BestPart(Message):
     """Carries a fragment in fp32, or that other state in safetensors format. It has no payload if the model is gone."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class ScriptWarning:
+class ScriptWarning(Message):
     """Reports that a script may not train as intended, so that the summary can repeat the learner's warning."""
 
     text: str

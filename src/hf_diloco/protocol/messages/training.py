@@ -1,15 +1,13 @@
 """Messages about a learner's progress, schedule and evaluations."""
 
-from dataclasses import dataclass
-
 from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.discard_reason import DiscardReason
+from hf_diloco.protocol.messages.base import Message
 from hf_diloco.protocol.messages.measuring import Stamped
 from hf_diloco.protocol.messages.script_results import WeightsId
 from hf_diloco.protocol.schedule import Schedule, StepSpec
 
 
-@dataclass(frozen=True, kw_only=True)
 class Progress(Stamped):
     """A learner's progress report, sent at most 20 times per second."""
 
@@ -38,39 +36,34 @@ class Progress(Stamped):
     examples_accounted: int = 0
 
 
-@dataclass(frozen=True, kw_only=True)
-class Alive:
+class Alive(Message):
     """Reports that the training thread is working or waiting for the run, although it may take no steps."""
 
     begins_evaluation: bool = False  # The learner begins the evaluation that `Evaluate` asked for.
 
 
-@dataclass(frozen=True, kw_only=True)
-class SetSchedule:
+class SetSchedule(Message):
     """Replaces a learner's schedule at its next step boundary."""
 
     schedule: Schedule
     at_step: int  # The progress refers to this inner step of the learner.
 
 
-@dataclass(frozen=True, kw_only=True)
-class ScheduleApplied:
+class ScheduleApplied(Message):
     """Acknowledges a :class:`SetSchedule`, and reports when it took effect, so that a replay can repeat it."""
 
     schedule: Schedule  # Its progress is that at `at_step`.
     at_step: int  # This process had completed this many inner steps.
 
 
-@dataclass(frozen=True, kw_only=True)
-class Evaluate:
+class Evaluate(Message):
     """Requests an evaluation of the global model at the learner's next step boundary."""
 
     best_score: float | None  # This is the lowest score of the previous evaluations.
     is_final: bool = False  # This request answers `Staying`.
 
 
-@dataclass(frozen=True, kw_only=True)
-class Evaluated:
+class Evaluated(Message):
     """Reports a learner's evaluation results, in reply to :class:`Evaluate`."""
 
     outer_step: int  # This is the latest outer step that the learner knows of.
@@ -80,22 +73,19 @@ class Evaluated:
     weights: WeightsId | None = None
 
 
-@dataclass(frozen=True, kw_only=True)
-class TrainUntil:
+class TrainUntil(Message):
     """Tells a learner in a replay to pause after ``steps`` inner steps until it receives the next ``TrainUntil``."""
 
     steps: int
 
 
-@dataclass(frozen=True, kw_only=True)
-class Waiting:
+class Waiting(Message):
     """Tells a learner that has nothing to train what the run waits for."""
 
     text: str
 
 
-@dataclass(frozen=True, kw_only=True)
-class Notice:
+class Notice(Message):
     """A warning to show in the learner's log."""
 
     text: str
