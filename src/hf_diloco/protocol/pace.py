@@ -16,31 +16,6 @@ _REPORT_EVERY_SECONDS = 0.05
 _MIN_PATIENCE_SECONDS = 1.0  # a busy host delays a process for this long, however short its steps are
 
 
-def grace_seconds(
-    *,
-    step_seconds: float,
-    quorum_seconds: float,
-    sync_seconds: float,
-    overlap_steps: int,
-    grace_fraction: float,
-    max_grace_seconds: float,
-) -> float:
-    """Return how long a round may wait for stragglers without delaying training (Eq. 3 of the paper).
-
-    The result is ``gamma * (tau * step - (quorum + sync))``, clamped to ``[0, max_grace_seconds]``.
-
-    Args:
-        step_seconds: Inner step time of the learner that determines the global step (xi_step).
-        quorum_seconds: Time from opening a round until its quorum is reached (xi_quorum).
-        sync_seconds: Time from closing a round until its merge is applied (xi_sync).
-        overlap_steps: Number of inner steps that a merge may overlap with (tau).
-        grace_fraction: Fraction of the slack that may be used (gamma).
-        max_grace_seconds: Upper bound on the result.
-    """
-    slack_seconds = overlap_steps * step_seconds - (quorum_seconds + sync_seconds)
-    return min(max(grace_fraction * slack_seconds, 0.0), max_grace_seconds)
-
-
 class Average:
     """An exponential moving average, initialized with the first measurement."""
 
@@ -97,23 +72,20 @@ class Pace:
         self.round_seconds = Average()  # from opening to merged
 
     def grace_seconds(self, step_seconds: float, answer_seconds: float, interval_seconds: float) -> float:
-        """Return the grace window from Eq. 3 of the paper, but at least the time that a learner needs to answer.
+        """Return how long a round may wait for stragglers, but at least the time that a learner needs to answer.
 
-        Without this bound, the window would be zero once the latency reaches tau steps, and every merge would include
-        only one learner. The upper limit is the run's setting, or by default about two merge intervals.
+        Training is not delayed by a wait of ``gamma * (tau * step - (quorum + sync))`` (Eq. 3 of the paper), where
+        ``step_seconds`` is the step time of the learner that determines the global step.
+
+        Without the lower bound, the window would be zero once the latency reaches tau steps, and every merge would
+        include only one learner. The upper limit is the run's setting, or by default about two merge intervals.
         """
         limit = self._config.max_grace_seconds
         if limit is None:
             limit = max(2 * interval_seconds + self.quorum_seconds.get(), _MIN_PATIENCE_SECONDS)
-        by_eq_3 = grace_seconds(
-            step_seconds=step_seconds,
-            quorum_seconds=self.quorum_seconds.get(),
-            sync_seconds=self.sync_seconds.get(),
-            overlap_steps=self._config.overlap_steps,
-            grace_fraction=self._config.grace_fraction,
-            max_grace_seconds=limit,
-        )
-        return min(max(by_eq_3, answer_seconds), limit)
+        latency_seconds = self.quorum_seconds.get() + self.sync_seconds.get()
+        slack_seconds = self._config.overlap_steps * step_seconds - latency_seconds
+        return min(max(self._config.grace_fraction * slack_seconds, 0.0, answer_seconds), limit)
 
     def most_open_rounds(self, step_seconds: float, interval: float, limit: int) -> int:
         """Return the number of concurrent rounds needed to keep up with training, clamped to ``[tau, limit]``.

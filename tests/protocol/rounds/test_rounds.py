@@ -9,7 +9,7 @@ from hf_diloco import SyncerConfig
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.learner.local_fragment import LocalFragment
 from hf_diloco.protocol.messages import RoundId, Send, Version
-from hf_diloco.protocol.pace import grace_seconds
+from hf_diloco.protocol.pace import Pace
 from hf_diloco.protocol.syncer.membership.member_states import Standing
 from hf_diloco.protocol.syncer.membership.roster import Recovered
 from hf_diloco.protocol.syncer.merging.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
@@ -417,14 +417,10 @@ def test_final_round_does_not_let_an_outdated_update_undo_the_previous_merge(on_
     ],
 )
 def test_grace_window_matches_paper_formula(overlap_steps, step, quorum, sync, fraction, most, expected):
-    assert grace_seconds(
-        step_seconds=step,
-        quorum_seconds=quorum,
-        sync_seconds=sync,
-        overlap_steps=overlap_steps,
-        grace_fraction=fraction,
-        max_grace_seconds=most,
-    ) == pytest.approx(expected)
+    pace = Pace(SyncerConfig(overlap_steps=overlap_steps, grace_fraction=fraction, max_grace_seconds=most))
+    pace.quorum_seconds.add(quorum)
+    pace.sync_seconds.add(sync)
+    assert pace.grace_seconds(step, answer_seconds=0.0, interval_seconds=1.0) == pytest.approx(expected)
 
 
 def test_effective_interval_grows_when_rounds_fall_behind():
