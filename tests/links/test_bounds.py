@@ -17,7 +17,7 @@ from hf_diloco.errors import ConfigError, MessageError
 from hf_diloco.links import inbox
 from hf_diloco.links.base import LinkUp, Received
 from hf_diloco.links.host import buffers
-from hf_diloco.links.host.buffers import DISTANT_WINDOW, MAX_PAYLOAD_BYTES, PIECE_BYTES, BufferPool, map_region
+from hf_diloco.links.host.buffers import MAX_PAYLOAD_BYTES, PIECE_BYTES, BufferPool, map_region
 from hf_diloco.links.host.channel import Channel, FrameReader
 from hf_diloco.links.host.loop import Loop
 from hf_diloco.links.port import tls
@@ -27,6 +27,7 @@ from hf_diloco.links.torch_rpc import client, server
 from hf_diloco.links.torch_rpc.client import describe_disconnect
 from hf_diloco.links.torch_rpc.fork_server import _ForkServer
 from hf_diloco.links.torch_rpc.server import RpcServer
+from hf_diloco.links.torch_rpc.wire import DISTANT_WINDOW
 from hf_diloco.processes.memory_file import create_memory_file
 from hf_diloco.protocol.messages import Notice
 

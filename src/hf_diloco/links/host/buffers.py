@@ -17,15 +17,11 @@ import psutil
 import torch
 from torch import Tensor
 
-from hf_diloco.core import memory
 from hf_diloco.errors import MessageError
 from hf_diloco.processes.memory_file import create_memory_file
 from hf_diloco.systems import fcntl
 
 PIECE_BYTES = 8 << 20  # the part of a payload that one RPC call carries
-WINDOW = 4  # pieces in flight per direction
-DISTANT_WINDOW = 2 * WINDOW  # keeps several streams busy while one recovers from a loss
-MAX_HELD_BYTES = memory.MAX_HELD_BYTES
 # a run with larger payloads would not fit on this host
 MAX_PAYLOAD_BYTES = psutil.virtual_memory().total // 2
 LEARNER_MAX_FREE_BYTES = 64 << 20  # a burst of large fragments must not stay in a learner's memory
@@ -55,11 +51,6 @@ def map_region(fd: int, size: int) -> Tensor:
     if not fcntl.fcntl(fd, _F_GET_SEALS) & _F_SEAL_SHRINK:
         raise MessageError("the shared memory region is not sealed")
     return torch.frombuffer(mmap.mmap(fd, size, mmap.MAP_SHARED), dtype=torch.uint8)
-
-
-def exact_piece(payload: Tensor, offset: int, size: int) -> Tensor:
-    """Return a zero-copy slice with its own storage object, since RPC copies ordinary slices before sending."""
-    return torch.frombuffer(payload.numpy(), dtype=torch.uint8, count=size, offset=offset)
 
 
 class Buffer:

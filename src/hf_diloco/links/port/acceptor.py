@@ -1,6 +1,7 @@
 """Accepts and authenticates incoming connections to the syncer. This module does not import torch."""
 
 import contextlib
+import errno
 import logging
 import socket
 import ssl
@@ -14,7 +15,6 @@ from typing import Any
 from hf_diloco.errors import AuthenticationError, MessageError
 from hf_diloco.links.port import handshake, tls
 from hf_diloco.links.port.inquiry import answer
-from hf_diloco.links.port.relay import OUT_OF_FILES
 from hf_diloco.links.port.route import join_address
 from hf_diloco.links.port.stream import shut_down
 from hf_diloco.links.port.stripe import limit_unsent_bytes, num_streams_for
@@ -171,7 +171,7 @@ class Acceptor:
         logger.warning("Rejected a learner at %s: %s", host, error)
 
     def _warn_if_out_of_files(self, error: Exception) -> None:
-        if isinstance(error, OSError) and error.errno in OUT_OF_FILES:
+        if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
             self._warn("Cannot accept more connections: %s. Raise the open-file limit (ulimit -n).", error)
 
     def _warn(self, text: str, *args: object) -> None:

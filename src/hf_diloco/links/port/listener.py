@@ -25,10 +25,10 @@ from hf_diloco.links.host.channel import Channel
 from hf_diloco.links.host.loop import Loop, tick_seconds
 from hf_diloco.links.port import handshake
 from hf_diloco.links.port.acceptor import Acceptor
-from hf_diloco.links.port.relay import MAX_CONNECTIONS, relay
+from hf_diloco.links.port.relay import relay
 from hf_diloco.links.port.stream import Liveness, Stream, StreamError, shut_down
 from hf_diloco.links.port.stripe import MAX_STREAMS, Stripe
-from hf_diloco.links.port.tunnel import Tunnel
+from hf_diloco.links.port.tunnel import MAX_CONNECTIONS, Tunnel
 
 logger = logging.getLogger(__name__)
 

@@ -1,40 +1,11 @@
-"""Relays bytes between a TLS socket and a plain one, and accepts local connections for a tunnel."""
+"""Relays bytes between a TLS socket and a plain one."""
 
 import contextlib
-import errno
 import select
 import socket
 import ssl
-import threading
-from collections.abc import Callable
 
-OUT_OF_FILES = (errno.EMFILE, errno.ENFILE)
 _TLS_BLOCK_BYTES = 1 << 18
-MAX_CONNECTIONS = 32  # per learner; RPC opens 9
-
-
-def serve_loopback(port: int, carry: Callable[[socket.socket], None]) -> socket.socket:
-    """Listen on 127.0.0.1:``port``, and handle each connection in a thread with the ``carry`` callback.
-
-    Raises:
-        OSError: The port is in use.
-    """
-    listener = socket.create_server(("127.0.0.1", port), backlog=64)
-    free_slots = threading.Semaphore(MAX_CONNECTIONS)
-
-    def serve(sock: socket.socket) -> None:
-        with sock, contextlib.suppress(Exception):  # the client sees a disconnect; heartbeats report the cause
-            carry(sock)
-        free_slots.release()
-
-    def accept() -> None:
-        while True:
-            free_slots.acquire()  # any local user can connect; excess connections wait in the backlog
-            sock, _ = listener.accept()
-            threading.Thread(target=serve, args=(sock,), daemon=True).start()
-
-    threading.Thread(target=accept, daemon=True).start()
-    return listener
 
 
 def relay(secured: ssl.SSLSocket, plain: socket.socket) -> None:

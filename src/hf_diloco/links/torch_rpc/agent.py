@@ -16,7 +16,7 @@ import torch.distributed.rpc as rpc
 from torch.distributed.rpc import api, internal
 
 from hf_diloco.errors import UnsupportedError
-from hf_diloco.links.host.buffers import Buffer, exact_piece
+from hf_diloco.links.host.buffers import Buffer
 from hf_diloco.links.torch_rpc import TESTED_TORCH, sandbox, wire
 
 _URL_PREFIX = "uv://127.0.0.1:"
@@ -62,7 +62,7 @@ def _shared_payload() -> torch.Tensor:
             f"Cannot allocate shared memory ({error}). hf-diloco requires glibc 2.27 or later, and a kernel or "
             "container that allows memfd_create."
         ) from error
-    return exact_piece(buffer.tensor, 0, size)
+    return wire.exact_piece(buffer.tensor, 0, size)
 
 
 def self_test(*, sandboxed: bool) -> None:

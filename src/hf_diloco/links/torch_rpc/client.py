@@ -20,18 +20,9 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor
 
+from hf_diloco.core.memory import MAX_HELD_BYTES
 from hf_diloco.errors import DiLoCoError, MessageError
-from hf_diloco.links.host.buffers import (
-    DISTANT_WINDOW,
-    LEARNER_MAX_FREE_BYTES,
-    MAX_HELD_BYTES,
-    MAX_PAYLOAD_BYTES,
-    PIECE_BYTES,
-    WINDOW,
-    Buffer,
-    BufferPool,
-    exact_piece,
-)
+from hf_diloco.links.host.buffers import LEARNER_MAX_FREE_BYTES, MAX_PAYLOAD_BYTES, PIECE_BYTES, Buffer, BufferPool
 from hf_diloco.links.host.channel import Channel
 from hf_diloco.links.host.loop import (
     DEFAULT_TIMEOUT_SECONDS,
@@ -42,11 +33,10 @@ from hf_diloco.links.host.loop import (
 )
 from hf_diloco.links.port import handshake
 from hf_diloco.links.port.caller import Caller
-from hf_diloco.links.port.relay import serve_loopback
 from hf_diloco.links.port.stream import Liveness, Stream, StreamError, stall_seconds
 from hf_diloco.links.port.stripe import Stripe, num_streams_for
 from hf_diloco.links.port.token import Token
-from hf_diloco.links.port.tunnel import Tunnel
+from hf_diloco.links.port.tunnel import Tunnel, serve_loopback
 from hf_diloco.links.torch_rpc import sandbox, wire
 from hf_diloco.links.torch_rpc.agent import Agent
 from hf_diloco.links.transports import Destination, explain
@@ -77,7 +67,7 @@ class RpcClient:
         self._args = args
         self._tunnels: dict[int, Tunnel] = {}
         self._stripe_ids = itertools.count()
-        self._window = WINDOW
+        self._window = wire.WINDOW
         self._stream_failure: str | None = None
         self._timeout = DEFAULT_TIMEOUT_SECONDS
         self._memory_released = threading.Condition()
@@ -162,7 +152,7 @@ class RpcClient:
         agent = Agent("client", num_threads=4)
         self._ctl, self._up, self._down = (agent.add_peer(port) for _ in range(3))
         if not is_local and num_streams_for(self._caller.round_trip_seconds) > 1:
-            self._window = DISTANT_WINDOW
+            self._window = wire.DISTANT_WINDOW
             self._widen_payload_tunnels()
         self._beat()
 
@@ -361,7 +351,7 @@ def _pieces(upload: _Upload) -> Iterator[tuple[list[Any], bool]]:
         return
     for offset in range(0, total, PIECE_BYTES):
         length = min(PIECE_BYTES, total - offset)
-        piece = exact_piece(upload.payload, offset, length)
+        piece = wire.exact_piece(upload.payload, offset, length)
         is_last = offset + length == total
         yield [upload.number, offset, total, last if is_last else None, piece], is_last
 

@@ -13,16 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hf_diloco.core.memory import MAX_HELD_BYTES
 from hf_diloco.errors import MessageError
-from hf_diloco.links.host.buffers import (
-    DISTANT_WINDOW,
-    MAX_HELD_BYTES,
-    MAX_PAYLOAD_BYTES,
-    PIECE_BYTES,
-    Buffer,
-    BufferPool,
-    exact_piece,
-)
+from hf_diloco.links.host.buffers import MAX_PAYLOAD_BYTES, PIECE_BYTES, Buffer, BufferPool
 from hf_diloco.links.host.channel import Channel
 from hf_diloco.links.host.loop import Loop, tick_seconds
 from hf_diloco.links.port.stream import stall_seconds
@@ -30,7 +23,7 @@ from hf_diloco.links.torch_rpc import sandbox, wire
 from hf_diloco.links.torch_rpc.agent import Agent
 
 _MAX_POLL_BYTES = 4 << 20
-_MAX_TRANSFERS = 2 * DISTANT_WINDOW  # in flight at once
+_MAX_TRANSFERS = 2 * wire.DISTANT_WINDOW  # in flight at once
 _MAX_ITEMS = 10_000  # messages that the learner has not fetched
 
 
@@ -175,7 +168,7 @@ class RpcServer:
         payload = self._outgoing[number].payload
         if offset < 0 or not 1 <= size <= PIECE_BYTES or offset + size > payload.numel():
             raise MessageError("the chunk is outside the payload")
-        return exact_piece(payload, offset, size)
+        return wire.exact_piece(payload, offset, size)
 
     def took(self, token: str, number: int) -> None:
         """Release a payload that the learner has fetched."""
@@ -218,7 +211,7 @@ class RpcServer:
             if number < self._next_transfer:
                 future.set_result(None)
                 return future
-            if len(self._unanswered) >= DISTANT_WINDOW:
+            if len(self._unanswered) >= wire.DISTANT_WINDOW:
                 raise MessageError("too many chunks in flight")
             transfer = self._transfers.get(number) or self._begin(number, total)
         if piece is not None:

@@ -23,6 +23,8 @@ from hf_diloco.links.torch_rpc import TESTED_TORCH
 
 MAX_CALL_BYTES = 40 << 20  # above channel.MAX_FRAME_BYTES
 MAX_POLL_ITEMS = 64  # per answer to `poll`
+WINDOW = 4  # pieces of payloads in flight per direction
+DISTANT_WINDOW = 2 * WINDOW  # keeps several streams busy while one recovers from a loss
 _MAX_DEPTH = 32
 
 if TYPE_CHECKING:
@@ -41,6 +43,11 @@ def offer(name: str, function: Callable[..., Any], *, is_async: bool = False) ->
 def call(to: str, name: str, *args: Any, timeout_seconds: float, is_async: bool = False) -> Future:
     """Call a remote endpoint. ``is_async`` must match how it was registered. A timeout of 0 means no limit."""
     return rpc.rpc_async(to, _Stub(name, is_async=is_async), args=args, timeout=timeout_seconds)
+
+
+def exact_piece(payload: torch.Tensor, offset: int, size: int) -> torch.Tensor:
+    """Return a zero-copy slice with its own storage object, since RPC copies ordinary slices before sending."""
+    return torch.frombuffer(payload.numpy(), dtype=torch.uint8, count=size, offset=offset)
 
 
 class _Stub:
