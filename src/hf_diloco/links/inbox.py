@@ -21,8 +21,6 @@ class Inbox:
     """A queue of link events that limits the number and total size of the pending messages of each connection."""
 
     def __init__(self) -> None:
-        # In CPython 3.11, SimpleQueue.get(timeout) never returns if a signal is handled just as the timeout expires. A
-        # syncer would then ignore SIGTERM.
         self._events: queue.Queue[tuple[int, LinkEvent, int]] = queue.Queue()
         self._lock = threading.Lock()
         self.known: dict[int, int] = {}  # per learner, the last connection whose LinkUp was consumed

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from torch import Tensor
 
 from hf_diloco.config import choose_transport
-from hf_diloco.errors import AuthenticationError, LearnerRefusedError, MessageError, UnsupportedError
+from hf_diloco.errors import AuthenticationError, LearnerRefusedError, MessageError
 from hf_diloco.links.base import LinkDown, LinkEvent, LinkUp
 from hf_diloco.links.direct.dialer import DirectDialer
 from hf_diloco.links.host import helper
@@ -21,7 +21,7 @@ from hf_diloco.links.port.address_file import Address
 from hf_diloco.links.port.route import join_address, proxy_for
 from hf_diloco.links.port.token import read_token
 from hf_diloco.links.torch_rpc.dialer import RpcDialer
-from hf_diloco.links.transports import Arrival, Destination, Dialer, Ending, Send, fall_back, require_rpc
+from hf_diloco.links.transports import Arrival, Destination, Dialer, Ending, Send, fall_back, why_no_rpc
 from hf_diloco.protocol.message_json import to_wire
 from hf_diloco.protocol.messages import Message
 from hf_diloco.protocol.shards import peer_name, peer_role
@@ -153,7 +153,7 @@ class NetworkLearnerLink:
     def _run(self) -> None:
         try:
             if self.transport != "direct":
-                reason = self._run_rpc()
+                reason = why_no_rpc() or self._stay_connected(RpcDialer)
                 if self._closed.is_set():
                     return
                 fall_back(self.transport, reason)
@@ -163,14 +163,6 @@ class NetworkLearnerLink:
         except Exception as error:
             self._error = str(error)
             self._inbox.put(0, LinkDown(self.learner_id, str(error), fatal=error))
-
-    def _run_rpc(self) -> str:
-        """Run the RPC transport until the link is closed or RPC is unusable. Return the reason for stopping."""
-        try:
-            require_rpc()
-        except UnsupportedError as error:
-            return str(error)
-        return self._stay_connected(RpcDialer)
 
     def _stay_connected(self, transport: type[RpcDialer | DirectDialer]) -> str:
         """Keep reconnecting with backoff until the link is closed or the transport is unusable. Return the reason.

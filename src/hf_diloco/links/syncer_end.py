@@ -6,7 +6,6 @@ from pathlib import Path
 from torch import Tensor
 
 from hf_diloco.config import choose_transport
-from hf_diloco.errors import UnsupportedError
 from hf_diloco.links.base import LinkEvent
 from hf_diloco.links.direct.service import DirectService
 from hf_diloco.links.host import helper
@@ -17,7 +16,7 @@ from hf_diloco.links.port.route import join_address
 from hf_diloco.links.port.stream import closing_on_error
 from hf_diloco.links.port.token import read_token
 from hf_diloco.links.torch_rpc.service import RpcService
-from hf_diloco.links.transports import fall_back, require_rpc
+from hf_diloco.links.transports import fall_back, why_no_rpc
 from hf_diloco.protocol.message_json import to_wire
 from hf_diloco.protocol.messages import Message
 from hf_diloco.systems import require_linux
@@ -85,26 +84,24 @@ class NetworkSyncerLinks:
         self._socket = listen(*self._listen)
         self.address = join_address(self._listen[0], self._socket.getsockname()[1])
         with closing_on_error(self._socket):
-            if self.transport != "direct":
-                self._start_rpc()
+            if self.transport != "direct" and (problem := why_no_rpc() or self._start_rpc()):
+                fall_back(self.transport, problem)
+                self.transport = "direct"
             if self._rpc is None:
                 self._acceptor = Acceptor(
                     self._socket, self._secret, self._certificate, self._status, self._direct.serve
                 )
                 self._acceptor.start()
 
-    def _start_rpc(self) -> None:
+    def _start_rpc(self) -> str | None:
+        """Offer the RPC transport, or return why it does not work."""
         files = {"certificate": self._certificate, "status": self._status}
         paths = {name: str(path.absolute()) if path else None for name, path in files.items()}
         settings = {"secret": self._secret, "timeout": self._timeout, **paths}
-        try:
-            require_rpc()
-            service = RpcService(self._peers, self._socket, settings, self._direct.serve_in_background)
-            service.start()
-            self._rpc = service
-        except UnsupportedError as error:
-            fall_back(self.transport, str(error))
-            self.transport = "direct"
+        service = RpcService(self._peers, self._socket, settings, self._direct.serve_in_background)
+        problem = service.start()
+        self._rpc = None if problem else service
+        return problem
 
     def send(self, learner_ids: list[int], message: Message, payload: Tensor | None = None) -> None:
         known = self._peers.inbox.known

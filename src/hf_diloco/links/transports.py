@@ -106,8 +106,8 @@ def explain(error: Exception, host: str, port: int) -> Ending:
     return Ending(str(error) if isinstance(error, (DiLoCoError, ProxyError)) else f"{host}:{port}: {error}")
 
 
-def require_rpc() -> None:
-    """Raise `UnsupportedError` if PyTorch was built without RPC support. This does not test that RPC works."""
+def why_no_rpc() -> str | None:
+    """Return an explanation if PyTorch was built without RPC support. This does not test that RPC works."""
     import torch
 
     try:
@@ -116,8 +116,7 @@ def require_rpc() -> None:
         is_available = torch.distributed.rpc.is_available()
     except ImportError, AttributeError:
         is_available = False
-    if not is_available:
-        raise UnsupportedError(f"torch {torch.__version__} has no torch.distributed.rpc.")
+    return None if is_available else f"torch {torch.__version__} has no torch.distributed.rpc."
 
 
 def fall_back(transport: str, reason: str) -> None:

@@ -33,10 +33,6 @@ _HEADER = struct.Struct("!I")
 _MAX_FDS = 16
 
 
-class FrameError(MessageError):
-    """Raised when a frame is too large or its file descriptors were lost."""
-
-
 class Frame(NamedTuple):
     """A decoded message with its file descriptors and encoded size."""
 
@@ -58,7 +54,7 @@ class FrameReader:
 
         Raises:
             BlockingIOError: The socket is non-blocking and has no data.
-            FrameError, OSError, ValueError, RecursionError: The stream is broken.
+            MessageError, OSError, ValueError, RecursionError: The stream is broken.
         """
         data, ancillary, flags, _ = self._sock.recvmsg(
             1 << 18, socket.CMSG_SPACE(_MAX_FDS * 4), socket.MSG_CMSG_CLOEXEC
@@ -69,7 +65,7 @@ class FrameReader:
                 numbers.frombytes(content[: len(content) // 4 * 4])
                 self._fds.extend(numbers)
         if flags & socket.MSG_CTRUNC:
-            raise FrameError("file descriptors were lost; raise the open-file limit (ulimit -n)")
+            raise MessageError("file descriptors were lost; raise the open-file limit (ulimit -n)")
         if not data:
             return None
         self._bytes += data
@@ -83,7 +79,7 @@ class FrameReader:
             return None
         (length,) = _HEADER.unpack_from(self._bytes)
         if length > MAX_FRAME_BYTES:
-            raise FrameError(f"the frame has {length} bytes; at most {MAX_FRAME_BYTES} are allowed")
+            raise MessageError(f"the frame has {length} bytes; at most {MAX_FRAME_BYTES} are allowed")
         if len(self._bytes) < 4 + length:
             return None
         with memoryview(self._bytes) as view:
@@ -99,10 +95,10 @@ class FrameReader:
 
 
 def encode_frame(message: dict[str, Any], num_fds: int = 0) -> bytes:
-    """Encode a message as length-prefixed JSON. Raises `FrameError` if the message is too large."""
+    """Encode a message as length-prefixed JSON. Raises `MessageError` if the message is too large."""
     text = json.dumps({**message, "fds": num_fds} if num_fds else message).encode()
     if len(text) > MAX_FRAME_BYTES:
-        raise FrameError(f"the message has {len(text)} bytes; at most {MAX_FRAME_BYTES} are allowed")
+        raise MessageError(f"the message has {len(text)} bytes; at most {MAX_FRAME_BYTES} are allowed")
     return _HEADER.pack(len(text)) + text
 
 
@@ -131,7 +127,7 @@ class Channel:
         self._reader = FrameReader(sock)
         self._lock = threading.RLock()
         self._out: deque[tuple[memoryview, list[int]]] = deque()
-        self._lent: dict[int, list[Buffer]] = {}  # regions that the peer has not released, once per message
+        self._lent: list[Buffer] = []  # regions that the peer has not released, once per message
         self._mapped: dict[int, Tensor] = {}  # the peer's regions
         self.closed = False
         self._last_received_at = time.monotonic()
@@ -159,7 +155,7 @@ class Channel:
             if buffer is not None and self._pool is not None:
                 buffer.passed_to.add(self)
                 self._pool.hold(buffer)
-                self._lent.setdefault(buffer.number, []).append(buffer)
+                self._lent.append(buffer)
             idle = not self._out
             self._out.append((frame, duplicates))
             if idle:
@@ -195,17 +191,15 @@ class Channel:
                 return
             self.closed = True
             self._drop_output()
-            lent = self._lent
-            self._lent = {}
+            lent, self._lent = self._lent, []
         self._loop.forget(self._sock)
         self._sock.close()
         self._reader.close()
         self._mapped.clear()
-        for buffers in lent.values():
-            for buffer in buffers:
-                buffer.passed_to.discard(self)
-                if self._pool:
-                    self._pool.release(buffer)
+        for buffer in lent:
+            assert self._pool is not None
+            buffer.passed_to.discard(self)
+            self._pool.release(buffer)
 
     def _watch(self) -> None:
         with self._lock:
@@ -250,7 +244,7 @@ class Channel:
             frames = self._reader.read()
         except BlockingIOError:
             return
-        except (OSError, FrameError, ValueError, IndexError, AttributeError, TypeError, RecursionError) as error:
+        except (OSError, MessageError, ValueError, IndexError, AttributeError, TypeError, RecursionError) as error:
             return self._broken(f"{type(error).__name__}: {error}")
         if frames is None:
             return self._broken("")
@@ -296,19 +290,14 @@ class Channel:
             finally:
                 os.close(fd)
 
-        def release() -> None:
-            self.post({"op": "release", "buffer": number})
-
-        return self._mapped[number][: message["size"]], release
+        return self._mapped[number][: message["size"]], partial(self.post, {"op": "release", "buffer": number})
 
     def _released(self, number: int) -> None:
         with self._lock:
-            held = self._lent.get(number)
-            if not held:
+            buffer = next((buffer for buffer in self._lent if buffer.number == number), None)
+            if buffer is None:
                 return
-            buffer = held.pop()
-            if not held:
-                del self._lent[number]
+            self._lent.remove(buffer)
         assert self._pool is not None
         self._pool.release(buffer)
 

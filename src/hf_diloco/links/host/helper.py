@@ -27,6 +27,7 @@ from hf_diloco.systems import after_fork, resource
 logger = logging.getLogger(__name__)
 
 PARENT_POLL_SECONDS = 0.2
+_END_SECONDS = 3.0
 _THREAD_STACK_BYTES = 8 << 20  # with less, deeply nested JSON can overflow the stack
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
@@ -41,10 +42,9 @@ def begin(name: str) -> tuple[socket.socket, int]:
     raise_file_limit()
     threading.stack_size(_THREAD_STACK_BYTES)  # the default is `ulimit -s`, which counts against the memory limit
     level = os.environ.get("HF_DILOCO_LOG_LEVEL", "WARNING").upper()
-    known = isinstance(logging.getLevelName(level), int)
     label = "listener" if name == "door" else "rpc"
     logging.basicConfig(
-        level=level if known else "WARNING",
+        level=logging.getLevelNamesMapping().get(level, logging.WARNING),
         stream=sys.stderr,
         format=f"%(asctime)s %(levelname)s [{label}] %(message)s",
     )
@@ -83,9 +83,6 @@ def watch_parent(parent: int) -> None:
         os._exit(0)
 
     threading.Thread(target=watch, name="parent-watch", daemon=True).start()
-
-
-_END_SECONDS = 3.0
 
 
 ahead: dict[str, tuple[subprocess.Popen[bytes], socket.socket]] = {}  # processes that wait for their first use

@@ -62,6 +62,7 @@ class Loop:
         heapq.heappush(self._timers, (time.monotonic() + seconds, next(self._count), callback))
 
     def every(self, seconds: float, callback: Callable[[], None]) -> None:
+        """Call a callback periodically. The same rule as for `call_later` applies."""
 
         def again() -> None:
             self.call_later(seconds, again)
@@ -105,11 +106,9 @@ class Loop:
             self._thread.join()
 
     def _woken(self, _events: int) -> None:
-        try:
+        with contextlib.suppress(BlockingIOError):
             while self._wake_read.recv(4096):
                 pass
-        except BlockingIOError:
-            pass
 
     @staticmethod
     def _guarded(callback: Callable[..., None], *args: object) -> None:

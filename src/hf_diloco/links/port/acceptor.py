@@ -31,11 +31,12 @@ _MAX_INCOMPATIBLE_HOSTS = 1024
 Route = Callable[[socket.socket, bytes, dict[str, Any], str], None]
 
 
-def _sends_data(sock: socket.socket) -> bool:
+def _peek(sock: socket.socket) -> bytes:
+    """Return the first byte without consuming it, or nothing if the client sends none."""
     try:
-        return bool(sock.recv(1, socket.MSG_PEEK))
+        return sock.recv(1, socket.MSG_PEEK)
     except OSError:  # a reset or a timeout
-        return False
+        return b""
 
 
 class Acceptor:
@@ -125,10 +126,11 @@ class Acceptor:
         try:
             try:
                 sock.settimeout(_HANDSHAKE_SECONDS)
-                if not _sends_data(sock):
+                first_byte = _peek(sock)
+                if not first_byte:
                     return  # a readiness probe or a port scan, which is not worth a log line
                 handshake.send_promptly(sock)
-                if tls.speaks_tls(sock):
+                if first_byte == tls.CLIENT_HELLO:
                     sock = self._wrap(sock)
                     sock.do_handshake()
                 may_speak = self._tls is None or isinstance(sock, ssl.SSLSocket) or tls.is_loopback(peer)

@@ -62,8 +62,7 @@ def request_learner_id(
     with _connect(host, port, token, request, timeout) as sock, sock.makefile("rb") as file:
         reply = json.loads(file.readline())
     if "learner_id" not in reply:
-        reason = reply.get("error", "Install the same version of hf-diloco on both machines.")
-        raise JoinError(f"The syncer at {host}:{port} cannot assign a learner id. {reason}")
+        raise JoinError(f"The syncer at {host}:{port} cannot assign a learner id. {reply['error']}")
     return int(reply["learner_id"])
 
 

@@ -13,6 +13,7 @@ connection and reorders them at the receiver. Idle connections send empty chunks
 """
 
 import contextlib
+import itertools
 import math
 import random
 import socket
@@ -129,8 +130,7 @@ class Stripe:
 
         # ThreadPoolExecutor rejects work at interpreter exit, when a learner may reconnect to send its last updates.
         missing = range(self.num_streams, num_streams_for(self._round_trip_seconds))
-        for first in missing[::_MAX_PARALLEL_DIALS]:
-            batch = range(first, min(first + _MAX_PARALLEL_DIALS, missing.stop))
+        for batch in itertools.batched(missing, _MAX_PARALLEL_DIALS, strict=False):
             threads = [threading.Thread(target=add_stream, daemon=True) for _ in batch]
             for thread in threads:
                 thread.start()

@@ -16,7 +16,7 @@ from hf_diloco.links.port.stream import StreamError, closing_on_error
 from hf_diloco.links.port.token import fingerprint
 
 MAX_BYTES_PER_KEY = 360 << 30  # AES-GCM may encrypt 2**24.5 records of 16 KiB (RFC 8446, section 5.5)
-_CLIENT_HELLO = b"\x16"  # the first byte of TLS; the plain greeting starts with a letter
+CLIENT_HELLO = b"\x16"  # the first byte of TLS; the plain greeting starts with a letter
 # This record holds the fatal alert handshake_failure (RFC 8446, section 6).
 _FAILURE_ALERT = bytes.fromhex("15 0303 0002 02 28")
 _MAX_RECORD_BYTES = 1 << 14
@@ -29,11 +29,9 @@ class NoAnswerError(MessageError, ConnectionError):
 def is_loopback(host: str) -> bool:
     """Return whether ``host`` is a loopback IP address or "localhost"."""
     try:
-        ip = ipaddress.ip_address(host.partition("%")[0])
+        return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host == "localhost"
-    mapped = ip.ipv4_mapped if isinstance(ip, ipaddress.IPv6Address) else None
-    return (mapped or ip).is_loopback
 
 
 class _LimitedSocket(ssl.SSLSocket):
@@ -69,11 +67,6 @@ def server_context(certificate: Path) -> ssl.SSLContext:
     context.num_tickets = 0
     context.load_cert_chain(certificate)
     return context
-
-
-def speaks_tls(sock: socket.socket) -> bool:
-    """Peek at the first byte, and return whether it starts a TLS handshake. Raises `OSError` on a timeout."""
-    return sock.recv(1, socket.MSG_PEEK) == _CLIENT_HELLO
 
 
 def decline(sock: socket.socket) -> None:

@@ -73,8 +73,7 @@ class RpcClient:
         self._memory_released = threading.Condition()
         self._loop = Loop()
         self._pool = BufferPool(self._on_memory_released, max_free_bytes=LEARNER_MAX_FREE_BYTES)
-        self._control_messages: deque[tuple[int, dict[str, Any]]] = deque()
-        self._control_ready = threading.Semaphore(0)
+        self._control_messages: queue.SimpleQueue[tuple[int, dict[str, Any]]] = queue.SimpleQueue()
         self._uploads: queue.SimpleQueue[_Upload] = queue.SimpleQueue()
         self._downloads: queue.SimpleQueue[tuple[int, int, dict[str, Any]]] = queue.SimpleQueue()
         self._lock = threading.Lock()
@@ -203,8 +202,7 @@ class RpcClient:
             self._check_drained()
         elif op == "message" and payload is None:
             self._num_control_messages += 1
-            self._control_messages.append((len(str(message["message"])), message["message"]))
-            self._control_ready.release()
+            self._control_messages.put((len(str(message["message"])), message["message"]))
         elif op == "message":
             assert payload is not None
             self._uploads.put(
@@ -247,15 +245,10 @@ class RpcClient:
     def _send_control_messages(self) -> None:
         sent = 0
         while True:
-            self._control_ready.acquire()
-            size, message = self._control_messages.popleft()
+            size, message = self._control_messages.get()
             batch = [message]
-            while (
-                len(batch) < _MAX_BATCH_MESSAGES
-                and size < _MAX_BATCH_BYTES
-                and self._control_ready.acquire(blocking=False)
-            ):
-                num_bytes, message = self._control_messages.popleft()
+            while len(batch) < _MAX_BATCH_MESSAGES and size < _MAX_BATCH_BYTES and not self._control_messages.empty():
+                num_bytes, message = self._control_messages.get()
                 batch.append(message)
                 size += num_bytes
             wire.call(self._ctl, "tell", self._token, sent, batch, timeout_seconds=_NO_TIMEOUT).wait()

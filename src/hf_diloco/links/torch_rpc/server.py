@@ -78,7 +78,7 @@ class RpcServer:
         sandbox.limit_memory()
         if sandboxed:
             sandbox.lock(may_connect=False)
-        self._channel.post({"op": "listening", "port": agent.port, "pid": os.getpid()})
+        self._channel.post({"op": "listening", "port": agent.port})
         self._loop.every(tick_seconds(self._timeout), self._tick)
         self._loop.run()
 

@@ -11,7 +11,6 @@ from typing import Any
 
 from torch import Tensor
 
-from hf_diloco.errors import UnsupportedError
 from hf_diloco.links.host.buffers import BufferPool
 from hf_diloco.links.host.channel import Channel
 from hf_diloco.links.host.helper import Helper
@@ -63,8 +62,8 @@ class RpcService:
         self._loop = Loop()
         self._pool = BufferPool()
 
-    def start(self) -> None:
-        """Start the processes and wait until learners can connect. Raises `UnsupportedError` if RPC does not work."""
+    def start(self) -> str | None:
+        """Start the processes and wait until learners can connect. If RPC does not work, return the reason."""
         self._start_listener()
         self._start_fork_server()
         self._loop.every(tick_seconds(self._timeout), self._tick)
@@ -75,7 +74,7 @@ class RpcService:
             problem = self._problem
         if problem:
             self.close("the syncer is not ready")
-            raise UnsupportedError(problem)
+        return problem
 
     def send(self, peers: list[Peer], document: Document, payload: Tensor | None) -> None:
         """Queue a message for the given peers, skipping any that do not use the RPC transport."""
