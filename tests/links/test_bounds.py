@@ -18,7 +18,7 @@ from hf_diloco.links import inbox
 from hf_diloco.links.base import LinkUp, Received
 from hf_diloco.links.host import buffers
 from hf_diloco.links.host.buffers import MAX_PAYLOAD_BYTES, PIECE_BYTES, BufferPool, map_region
-from hf_diloco.links.host.channel import Channel, FrameReader
+from hf_diloco.links.host.channel import Channel, FrameReader, encode_frame
 from hf_diloco.links.host.loop import Loop
 from hf_diloco.links.port import tls
 from hf_diloco.links.port.relay import relay
@@ -256,6 +256,25 @@ def test_invalid_frame_closes_the_channel(content: bytes, expected: str) -> None
     loop.stop()
     (reason,) = reasons
     assert expected in reason
+
+
+@pytest.mark.parametrize(
+    ("ops", "closes"), [(["message"], True), (["up", "message"], True), (["hello"], False)], ids=str
+)
+def test_message_is_lost_only_with_its_channel(caplog: pytest.LogCaptureFixture, ops: list[str], closes: bool) -> None:
+    def fail(*_: object) -> None:
+        raise MemoryError
+
+    ours, theirs = socket.socketpair()
+    loop, reasons = Loop(), []
+    with theirs:
+        theirs.sendall(b"".join(encode_frame({"op": op}) for op in ops))
+        channel = Channel(ours, loop, fail, reasons.append)
+        loop.start("test-channel")
+        wait_until(lambda: "A callback failed" in caplog.text, "the failure")
+        loop.stop()
+        channel.close()
+    assert bool(reasons) is closes
 
 
 def test_oversized_frame_is_rejected() -> None:

@@ -249,11 +249,17 @@ class Channel:
         if frames is None:
             return self._broken("")
         self._last_received_at = time.monotonic()
-        for frame in frames:
-            if self.closed:
-                break
-            self.frame_bytes = frame.num_bytes
-            self._handle(frame.message, frame.fds)
+        try:
+            for frame in frames:
+                if self.closed:
+                    break
+                self.frame_bytes = frame.num_bytes
+                self._handle(frame.message, frame.fds)
+        except Exception as error:
+            # The protocol recovers from a lost message only if the connection ends too.
+            if any(frame.message.get("op") == "message" for frame in frames):
+                self._broken(f"{type(error).__name__}: {error}")
+            raise
 
     def _handle(self, message: dict[str, Any], fds: list[int]) -> None:
         op = message.get("op")
