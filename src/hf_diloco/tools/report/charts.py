@@ -108,7 +108,7 @@ def _label_steps(figure: Figure, timeline: Timeline, time: _TimeAxis) -> None:
     """Show the step below the loss, at equal intervals of time. It can fall, after a rollback."""
     at = (np.arange(_NUM_STEP_LABELS) + 0.5) * timeline.end / _NUM_STEP_LABELS
     steps = np.interp(at, _merges(timeline, "at"), _merges(timeline, "outer_step"))
-    labels = [f"step {timeline.scale.step(round(step)):,}" for step in steps]
+    labels = [f"step {timeline.status.step_scale.step(round(step)):,}" for step in steps]
     figure.update_xaxes(row=1, showticklabels=True, tickvals=time.place(at), ticktext=labels)
 
 
@@ -168,10 +168,10 @@ def _draw_loss(figure: Figure, timeline: Timeline, time: _TimeAxis, updates: Num
         _line(figure, time, own_loss, f"learner {learner_id}", color, width=1)
     mean = _bridged(time.mean(updates[:, 0], updates[:, 2]), timeline.spans, time)
     _line(figure, time, mean, "mean of the learners", _ORANGE, width=3, showlegend=True, legend="legend2")
-    if timeline.training_loss is not None:
+    if timeline.status.training_loss is not None:
         # The curve averages over its bins, so the single steps that the page's tile shows are marked separately.
         figure.add_scatter(
-            x=time.range[1:], y=[timeline.training_loss], name="last training loss", mode="markers",
+            x=time.range[1:], y=[timeline.status.training_loss], name="last training loss", mode="markers",
             marker={"symbol": "diamond-open", "size": 12, "color": _ORANGE},
             cliponaxis=False, legend="legend2", row=1, col=1,
         )  # fmt: skip

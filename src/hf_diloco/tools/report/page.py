@@ -19,7 +19,7 @@ from hf_diloco.tools.report.timeline import Incident, IncidentKind, Timeline
 
 def page(timeline: Timeline, title: str) -> str:
     """Render the HTML report. The run must have at least one merge."""
-    tokens = timeline.tokens
+    tokens, status = timeline.tokens, timeline.status
     learner_ids = {span.learner_id for span in timeline.spans}
     injected = [one for one in timeline.incidents if one.what is IncidentKind.INJECTED]  # some go undetected
     faults = len(injected) or sum(one.times for one in timeline.incidents if one.is_fault)
@@ -32,21 +32,21 @@ def page(timeline: Timeline, title: str) -> str:
         "tokens merged": short(tokens.merged),
         "tokens lost": short(tokens.lost),
         **({"tokens undone by rollbacks": short(tokens.undone)} if tokens.undone else {}),
-        **({"tokens planned (estimate)": short(timeline.tokens_planned)} if timeline.tokens_planned else {}),
+        **({"tokens planned (estimate)": short(status.tokens_planned)} if status.tokens_planned else {}),
         "syncer network traffic": short(timeline.bytes_received + timeline.bytes_sent) + "B",
     }
     state = "finished" if timeline.has_finished else "not finished"
     began = datetime.datetime.fromtimestamp(timeline.began_at or 0, datetime.UTC)
     when = f"· started {began:%Y-%m-%d %H:%M} UTC" if timeline.began_at else "· simulated"
-    if timeline.stopped_seconds >= 1:
-        when = f"· stopped for {clock(timeline.stopped_seconds)} {when}"
+    if status.stopped_seconds >= 1:
+        when = f"· stopped for {clock(status.stopped_seconds)} {when}"
     ranked = sorted(timeline.incidents, key=lambda one: -round(one.tokens_lost))
     figures = [f"<section>{_figure(figure)}</section>" for figure in charts.details(timeline)]
     return Template(files(__package__).joinpath("page.html").read_text(encoding="utf-8")).substitute(
         title=escape(title),
         headline=f"{_plural(len(learner_ids), 'learner')}, {_plural(faults, 'fault')}, one model",
         subtitle=f"{escape(title)} · {state} at {_position(timeline)}"
-        f" · trained for {clock(timeline.run_seconds or timeline.end)} {when}",
+        f" · trained for {clock(status.run_seconds or timeline.end)} {when}",
         warnings="".join(f'<p class="largest"><b>{escape(line)}</b></p>' for line in timeline.warnings),
         payoff="".join(f"<p>{escape(line)}.</p>" for line in timeline.payoff),
         largest_loss=_largest_loss(ranked),
@@ -61,26 +61,27 @@ def page(timeline: Timeline, title: str) -> str:
 
 
 def _position(timeline: Timeline) -> str:
-    if timeline.recipe_position:
-        step, num_steps = timeline.recipe_position
-        return f"step {step:,} of {num_steps:,}"
+    status = timeline.status
+    if status.recipe_total_steps:
+        return f"step {status.recipe_step or 0:,} of {status.recipe_total_steps:,}"
     of_total = f" of {timeline.total_steps:,}" if timeline.total_steps else ""
     return f"step {min(timeline.outer_step, timeline.total_steps or math.inf):,}{of_total}"
 
 
 def _losses(timeline: Timeline) -> dict[str, str]:
-    losses = {} if timeline.training_loss is None else {"last training loss": f"{timeline.training_loss:.4f}"}
-    if timeline.saved_model_loss is not None:
-        losses["evaluation loss of the saved model"] = f"{timeline.saved_model_loss:.4f}"
+    status = timeline.status
+    losses = {} if status.training_loss is None else {"last training loss": f"{status.training_loss:.4f}"}
+    if status.saved_model_loss is not None:
+        losses["evaluation loss of the saved model"] = f"{status.saved_model_loss:.4f}"
     elif timeline.evaluations:
         losses["last evaluation loss"] = f"{timeline.evaluations[-1][1]:.4f}"
         if timeline.is_over:
             losses["evaluation loss of the saved model"] = "unknown"
-    elif score := timeline.last_script_score:
+    elif score := status.script_results.latest:
         for name, value in values_of(score).items():
             losses[f"held-out {escape(name)} of {describe_model(score)}"] = f"{value:.4f}"
-    if better := timeline.better_model:
-        losses[f"lowest evaluation loss, at step {timeline.scale.step(better.outer_step):,}"] = f"{better.loss:.4f}"
+    if better := status.better_model:
+        losses[f"lowest evaluation loss, at step {status.step_scale.step(better.outer_step):,}"] = f"{better.loss:.4f}"
     return losses
 
 

@@ -13,11 +13,10 @@ from typing import Any, NamedTuple
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.protocol.ancestry import Fork
 from hf_diloco.protocol.discard_reason import DiscardReason
-from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.storage import events
 from hf_diloco.storage.catalog.scores import ScriptScore
 from hf_diloco.storage.resume_command import RunCommands
-from hf_diloco.storage.status_file import BetterModel, Status, Tokens
+from hf_diloco.storage.status_file import Status, Tokens
 from hf_diloco.syncer.status.accounting import Ledger
 from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines, quality_warnings
 from hf_diloco.syncer.status.incidents import incident_lines
@@ -45,8 +44,6 @@ class IncidentKind(StrEnum):
     DISCARDED = "discarded steps"
     OVERWRITTEN = "had steps overwritten"  # as the settings ask
     UNMERGED = "lost unmerged steps"  # which only the status records
-
-    __str__ = str.__str__
 
 
 _NOT_FAULTS = (
@@ -150,24 +147,16 @@ class Timeline:
     _merged_at_step: dict[int, int] = field(default_factory=dict)  # by fragment
     _disconnections: dict[tuple[int, str], Incident] = field(default_factory=dict)  # by learner and process
     _outage: Incident | None = None  # not followed by a merge yet
-    tokens_planned: int | None = None
+    status: Status = field(default_factory=Status)  # empty until `use_totals_of` is called
     _totals: Tokens | None = None  # from the status
     _tokens_undone: int = 0
     _recovered_by: int = 0  # the last syncer incarnation that is known to have had the run's parameters
-    training_loss: float | None = None  # the last one, from the status
-    saved_model_loss: float | None = None  # likewise
-    better_model: BetterModel | None = None  # likewise
     _overwrites: bool = False  # the run has on_arrival="overwrite"
-    stopped_seconds: float = 0.0
-    run_seconds: float | None = None  # until the model was written, from the status
     warnings: list[str] = field(default_factory=list)  # about the model, from the status
     payoff: list[str] = field(default_factory=list)  # likewise
     goodput: float | None = None
-    scale: StepScale = field(default_factory=StepScale)  # from the status
-    recipe_position: tuple[int, int] | None = None  # the recipe's step and length, from the status
     # These are the times and results of the scripts' own evaluations, which are sampled like the merges.
     script_scores: list[tuple[float, ScriptScore]] = field(default_factory=list)
-    last_script_score: ScriptScore | None = None  # from the status
     _num_scores: int = 0
     _sample_scores_every: int = 1
 
@@ -176,13 +165,13 @@ class Timeline:
         handlers: dict[type[events.Event], Callable[[Any, float], None]] = {
             events.Start: self._on_start,
             events.Recovered: self._on_recovered,
-            events.Extended: self._on_extended,
+            events.Extended: self._on_length,
             events.Join: self._on_join,
             events.Leave: self._on_leave,
             events.Discarded: self._on_discarded,
             events.Checkpoint: self._on_checkpoint,
             events.Finish: self._on_finish,
-            events.Layout: self._on_layout,
+            events.Layout: self._on_length,
             events.Evaluation: self._on_evaluation,
             events.ScriptEvaluation: self._on_script_evaluation,
             events.Applied: self._on_applied,
@@ -212,21 +201,13 @@ class Timeline:
 
     def use_totals_of(self, status: Status, run_dir: Path = Path()) -> None:
         """Show the syncer's own totals, which also cover what the tape lacks, such as its deleted parts."""
+        self.status = status
         self.bytes_received, self.bytes_sent = status.bytes_received, status.bytes_sent
         self.num_merges = status.merges
         self.total_steps = status.total_steps
-        self.tokens_planned = status.tokens_planned
         self._totals = status.tokens
         self.outer_step = status.outer_step
         self.coverage = status.coverage or self.coverage
-        self.training_loss = status.training_loss
-        self.saved_model_loss, self.better_model = status.saved_model_loss, status.better_model
-        self.last_script_score = status.script_results.latest
-        self.scale = status.step_scale
-        if status.recipe_total_steps:
-            self.recipe_position = status.recipe_step or 0, status.recipe_total_steps
-        self.run_seconds = status.run_seconds
-        self.stopped_seconds = status.stopped_seconds
         # A report may be shared, so it does not quote the arguments of the script.
         commands = RunCommands(run_dir, status.address)
         self.warnings = [*left_out_lines(status), *incident_lines(status, commands), *quality_warnings(status)]
@@ -284,7 +265,7 @@ class Timeline:
             self._tokens_undone += fork.tokens_undone
             self.incidents[-1].tokens_lost = removed if are_lost else 0.0
 
-    def _on_extended(self, event: events.Extended, now: float) -> None:
+    def _on_length(self, event: events.Layout | events.Extended, now: float) -> None:
         self.total_steps = event.total_steps
 
     def _on_start(self, event: events.Start, now: float) -> None:
@@ -391,9 +372,6 @@ class Timeline:
 
     def _learner(self, learner_id: int) -> _Learner:
         return self._learners.setdefault(learner_id, _Learner(learner_id))
-
-    def _on_layout(self, event: events.Layout, now: float) -> None:
-        self.total_steps = event.total_steps
 
     def _on_round(self, event: events.Round, now: float) -> None:
         for participant in event.participants:
