@@ -29,7 +29,7 @@
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import pairwise
+from itertools import dropwhile, pairwise
 from typing import Any
 
 from rich.console import Group
@@ -49,7 +49,7 @@ _DETECTION_SECONDS = 5.0  # a disconnect later than this after a fault's end has
 
 def build_report(
     tape: Sequence[events.Event | events.Line],
-    injected: Iterable[InjectedFault],
+    injected: Sequence[InjectedFault],
     accounts: Sequence[Account],
     survivors: Collection[int],
     seconds: float = math.inf,
@@ -60,7 +60,6 @@ def build_report(
     injection period.
     """
     recorded = list(events.as_events(tape))
-    injected = list(injected)
     began_at = next(event.time - event.seconds for event in recorded if isinstance(event, events.Start))
     merges = [event.seconds for event in recorded if isinstance(event, events.Round)]
     gaps = summary(later - earlier for earlier, later in pairwise(merges))
@@ -158,10 +157,8 @@ def accounting_errors(
             problems.append(f"{event.merges_lost} merges were lost in a syncer restart")
         elif isinstance(event, events.Round):
             for item in event.participants:
-                update_id = item.update_id
-                index = event.fragment_index
-                merged[update_id, index] += 1
-                tokens[item.incarnation, index] += item.tokens
+                merged[item.update_id, event.fragment_index] += 1
+                tokens[item.incarnation, event.fragment_index] += item.tokens
     problems += [f"update {name} of fragment {index} was merged twice" for (name, index), n in merged.items() if n > 1]
     for account in accounts:
         for process, trained in account.trained.items():
@@ -193,25 +190,24 @@ def _describe_fault(tape: Sequence[events.Event], one: InjectedFault, began_at: 
     at = one.began_at - began_at
     until = (one.ended_at or one.began_at) - began_at + _DETECTION_SECONDS
     who = fault.learner_id if fault.affects_one_learner else None  # None matches any learner
-    later = [event for event in tape if event.seconds >= at]
-    if fault.kills_syncer:
-        signs = (number for number, event in enumerate(later) if isinstance(event, events.Start))
-    elif fault.target == "shard":
-        # A coordinator restart also restores all shards. A short suspension causes no restore event.
-        signs = (
-            number
-            for number, event in enumerate(later)
-            if isinstance(event, events.ShardRestored | events.Recovered)
-            and (fault.kind == "kill" or event.seconds <= until)
-        )
-    else:
-        gone = ((number, event) for number, event in enumerate(later) if isinstance(event, events.Leave))
-        signs = (number for number, event in gone if event.seconds <= until and who in (None, event.learner_id))
+
+    def is_sign(event: events.Event) -> bool:
+        """Return whether an event shows that the syncer has noticed the fault."""
+        if fault.kills_syncer:
+            return isinstance(event, events.Start)
+        if fault.target == "shard":
+            # A coordinator restart also restores all shards. A short suspension causes no restore event.
+            is_restore = isinstance(event, events.ShardRestored | events.Recovered)
+            return is_restore and (fault.kind == "kill" or event.seconds <= until)
+        return isinstance(event, events.Leave) and event.seconds <= until and who in (None, event.learner_id)
+
     noticed = merged = None
-    if (number := next(signs, None)) is not None:
-        noticed = later[number].seconds - at
-        merges = (event for event in later[number:] if isinstance(event, events.Round) and _is_merge_of(who, event))
-        if isinstance(sign := later[number], events.ShardRestored):  # the other shards never stopped merging
+    since_fault = (event for event in tape if event.seconds >= at)
+    if later := list(dropwhile(lambda event: not is_sign(event), since_fault)):
+        sign = later[0]
+        noticed = sign.seconds - at
+        merges = (event for event in later if isinstance(event, events.Round) and _is_merge_of(who, event))
+        if isinstance(sign, events.ShardRestored):  # the other shards never stopped merging
             owned = dict(sign.checkpoint)
             merges = (event for event in merges if event.fragment_index in owned)
         merged = next((event.seconds - at for event in merges), None)
@@ -229,9 +225,8 @@ def _describe_fault(tape: Sequence[events.Event], one: InjectedFault, began_at: 
     }
 
 
-def _is_merge_of(learner_id: int | None, event: events.Event) -> bool:
-    who = [item.learner_id for item in event.participants] if isinstance(event, events.Round) else []
-    return bool(who) and learner_id in (None, *who)
+def _is_merge_of(learner_id: int | None, event: events.Round) -> bool:
+    return any(learner_id in (None, item.learner_id) for item in event.participants)
 
 
 def render(report: Mapping[str, Any]) -> Group:
