@@ -30,6 +30,7 @@ from baseline import environments
 from scripted_learners import ScriptedLearners
 
 from hf_diloco import DiLoCoPlugin, SyncerConfig
+from hf_diloco.cgroups import num_cores
 from hf_diloco.learner.joining import rpc_link
 from hf_diloco.links.base import LinkUp, Received
 from hf_diloco.storage.run_directory import RunDirectory
@@ -138,7 +139,7 @@ def estimate(options: argparse.Namespace) -> float:
     from hf_diloco.tools.simulate.plan import Needs
 
     needs = Needs(shapes_of(options), config_of(options), options.learners)
-    seconds = needs.cpu_seconds(SyncerCpu())
+    seconds = needs.cpu_seconds(SyncerCpu(num_cores()))
     return 1 / (seconds.merging + (2 * seconds.transfer if options.network else 0))
 
 

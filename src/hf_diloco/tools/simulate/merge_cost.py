@@ -31,14 +31,9 @@ _SERIAL_WHITENING_FRACTION = 0.03
 
 @dataclass(frozen=True)
 class SyncerCpu:
-    """The CPU of a syncer host. If ``num_cores`` is None, it has as many cores as this machine."""
+    """The CPU of a syncer host."""
 
-    num_cores: int | None = None
-
-    @property
-    def cores(self) -> int:
-        """The number of CPU cores, which defaults to the number available on this machine."""
-        return self.num_cores or kernels.num_cores()
+    cores: int
 
     def whitening_cost(self, block_rows: float) -> float:
         """Return the estimated seconds per parameter that damping adds to a merge."""

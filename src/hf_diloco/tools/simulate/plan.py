@@ -424,10 +424,6 @@ class Needs:
         steady = min(self._num_fragments / self.sync_every, self._max_merges_per_step(site))
         return sum(early) + (num_steps - 1 - len(early)) * steady + self._num_fragments
 
-    def mean_interval(self, site: Site, num_steps: int) -> float:
-        """Return the mean number of steps between two merges of a fragment over a whole run."""
-        return num_steps * self._num_fragments / self.num_merges(site, num_steps)
-
     def join_seconds(self, site: Site) -> float:
         """Estimate how long one learner takes to download the model while the others train."""
         mbit = self.available_mbit(replace(site.downstream, num_learners=1))

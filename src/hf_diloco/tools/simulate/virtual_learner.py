@@ -121,7 +121,7 @@ class VirtualLearner:
         deliver: Callable[[VirtualLearner, ms.Message, Tensor | None], None],
         seed: int,
         uploads_base: bool,
-        costs: Costs | None = None,
+        costs: Costs,
     ) -> None:
         self.learner_id = learner_id
         self.hello = hello
@@ -139,7 +139,7 @@ class VirtualLearner:
         self._exchange = _InlineExchange(learner_id, cast(LearnerLink, self), hello, Clock())
         self._exchange.delay_encoding = self._delay_encoding
         self._optimizer = VirtualOptimizer(learner_id, model, self._exchange, hello.step.num_examples)
-        self._costs = costs or Costs()
+        self._costs = costs
         self._background = Worker(agenda)
         self.copy_seconds = 0.0  # in total, to and from the accelerator
         self.state = self._exchange.state
