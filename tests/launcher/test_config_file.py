@@ -121,12 +121,12 @@ def invoke(monkeypatch, owner, name, command):
 )
 def test_launch_flags_override_config_file(write, monkeypatch, flags, expected):
     run, _ = invoke(monkeypatch, Run, "start", f"launch {flags} --accelerate-config {write().name} train.py")
-    assert (run._plan.num_learners, run._epochs, run._settings) == expected
+    assert (run._plan.num_learners, run._plan.epochs, run._settings) == expected
 
 
 def test_python_api_reads_diloco_config(write):
     run = Run("train.py", num_learners=2, accelerate_config=write(TEXT + "  run_dir: a\n"), config={"sync_every": 5})
-    assert (run.run_dir.name, run._epochs, run._settings) == ("a", 2.0, {"sync_every": 5, "outer_lr": 0.001})
+    assert (run.run_dir.name, run._plan.epochs, run._settings) == ("a", 2.0, {"sync_every": 5, "outer_lr": 0.001})
 
 
 def test_syncer_command_reads_diloco_config(write, monkeypatch):
@@ -176,7 +176,7 @@ def test_restart_flag_overrides_config_file(write, monkeypatch, flags, expected)
 def test_epochs_variable_overrides_total_steps_in_config_file(write, monkeypatch):
     monkeypatch.setenv("HF_DILOCO_EPOCHS", "4")
     run = Run("train.py", accelerate_config=write(TEXT.replace("epochs", "total_steps")))
-    assert (run._epochs, run._settings.get("total_steps")) == (4, None)
+    assert (run._plan.epochs, run._settings.get("total_steps")) == (4, None)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,5 @@
 """Asks Accelerate what `accelerate launch` would do with a config file. Only a file makes this module import torch."""
 
-import dataclasses
 import functools
 import os
 import re
@@ -51,10 +50,6 @@ class AccelerateConfig:
         if self.num_processes is None:
             raise ConfigError(f"{self.path} has no usable num_processes. Set --nproc-per-learner.")
         return self.num_processes
-
-    def on_device(self, *, use_cpu: bool) -> AccelerateConfig:
-        """Return the config of a learner whose kind of device is decided."""
-        return dataclasses.replace(self, use_cpu=use_cpu)
 
     def file_for_accelerate(self) -> str:
         """Return the path of a copy without the entries that would overrule the devices and processes of a learner."""

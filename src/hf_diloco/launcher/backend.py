@@ -5,22 +5,18 @@ from pathlib import Path
 from typing import Protocol
 
 from hf_diloco.errors import ConfigError, Setting
+from hf_diloco.launcher.job_options import JobOptions
 from hf_diloco.launcher.supervisor import Supervisor
 from hf_diloco.storage.run_directory import RunDirectory
 
 
 @dataclass(frozen=True, kw_only=True)
-class LaunchPlan:
-    """Settings for starting the processes of a `Run`. Raises `ConfigError` if a value is invalid."""
+class LaunchPlan(JobOptions):
+    """The options of a `Run`, with what its learners execute. Raises `ConfigError` if a value is invalid."""
 
-    script: list[str]
     num_learners: int
+    script: list[str]
     config_files: list[Path]
-    nproc_per_learner: int | None  # None selects the default, as for the other optional fields
-    gpus_per_learner: int | None
-    max_restarts: int | None
-    grace_seconds: float
-    listen: str | None
     environment: dict[str, str]
 
     def __post_init__(self) -> None:

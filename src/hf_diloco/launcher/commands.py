@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,6 @@ from hf_diloco.processes.target import NO_ATTACH, RUNNER, Target
 from hf_diloco.processes.tree import ACCELERATE_LAUNCH
 
 CLI = ("-m", "hf_diloco.cli.main")
-_DRAIN_FRACTION = 1 / 3  # of the shutdown period; the rest is for finishing the step and saving
 
 # Set by an enclosing torchrun, MPI or Slurm job. Each learner has its own process group and must not inherit them.
 _OUTER_JOB = (
@@ -135,9 +134,8 @@ def plan_launchers(
         # The learners that have the same choice of GPUs take turns.
         first = sum(len(other.gpus) for other in launchers if other.config.gpu_ids == config.gpu_ids)
         chosen = tuple(allowed[(first + index) % len(allowed)] for index in range(num_gpus))
-        launchers.append(
-            Launcher(config=config.on_device(use_cpu=not uses_gpus), num_processes=num_processes, gpus=chosen)
-        )
+        config = replace(config, use_cpu=not uses_gpus)
+        launchers.append(Launcher(config=config, num_processes=num_processes, gpus=chosen))
     return launchers
 
 
@@ -201,11 +199,6 @@ def shard_arguments(address: str, index: int, run_dir: Path, host: str, **factor
     """Return the `hf-diloco` arguments that start a syncer shard on `host` and connect it to `address`."""
     options = {"index": index, "shard_dir": run_dir / "shards" / str(index), "listen": join_address(host, 0)}
     return ["shard", address, *as_flags(options), *as_flags(factories)]
-
-
-def drain_environment(grace_seconds: float) -> dict[str, str]:
-    """Return the environment variable that limits how long a learner waits for final merges at shutdown."""
-    return {"HF_DILOCO_DRAIN_SECONDS": f"{_DRAIN_FRACTION * grace_seconds:g}"}
 
 
 def as_flags(settings: Mapping[str, Any]) -> list[str]:

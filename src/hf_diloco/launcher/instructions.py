@@ -73,17 +73,8 @@ def _learner_commands(address: str, token_file: str, directory: RunDirectory) ->
 def _shard_instructions(
     address: str, directory: RunDirectory, num_shards: int, host: str, token_file: str, factories: dict[str, str]
 ) -> str:
-    commands = [
-        shlex.join(
-            [
-                "hf-diloco",
-                *shard_arguments(address, index, directory.path, host, **factories),
-                "--token-file",
-                token_file,
-            ]
-        )
-        for index in range(1, num_shards)
-    ]
+    shards = [shard_arguments(address, index, directory.path, host, **factories) for index in range(1, num_shards)]
+    commands = [shlex.join(["hf-diloco", *arguments, "--token-file", token_file]) for arguments in shards]
     return "\n  ".join(["\nThis process is syncer shard 0. Start the others:", *commands]) if commands else ""
 
 

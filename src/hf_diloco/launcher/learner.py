@@ -15,9 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from hf_diloco.errors import ConfigError, Setting
-from hf_diloco.launcher.commands import Launcher, drain_environment
+from hf_diloco.launcher.commands import Launcher
 from hf_diloco.processes.child import Child
 from hf_diloco.processes.target import LEARNER_ID_PLACEHOLDER
+
+_DRAIN_FRACTION = 1 / 3  # of the shutdown period; the rest is for finishing the step and saving
 
 
 def start_learner(
@@ -47,11 +49,12 @@ def start_learner(
     """
     python = [sys.executable, *wrapper]
     standby = launcher.standby_command(script)
+    defaults = as_variables(drain_seconds=f"{_DRAIN_FRACTION * grace_seconds:g}")
     return Child(
         name,
         [*python, *launcher.command(script, accelerate_options)],
         log,
-        {**drain_environment(grace_seconds), **launcher.config.variables, **environment},
+        {**defaults, **launcher.config.variables, **environment},
         grace_seconds=grace_seconds,
         standby=standby and [*python, *standby],
         **child_options,

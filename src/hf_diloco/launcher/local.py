@@ -39,7 +39,7 @@ class LocalBackend:
             directory,
             plan_launchers(plan.num_learners, plan.config_files, plan.num_processes, gpus, plan.gpus_per_learner),
             plan.script,
-            grace_seconds=plan.grace_seconds,
+            grace_seconds=plan.shutdown_seconds,
             max_restarts=plan.max_restarts or 0,
             listen=plan.listen or _LOOPBACK,
             environment=plan.environment,

@@ -150,17 +150,8 @@ class Run:
             advertised_address(job.advertise, 0)
         if job.num_learners is None:
             raise ConfigError(Setting("num_learners", None), " must be an integer of at least 1.")
-        self._plan = LaunchPlan(
-            script=training_command(_as_list(command), attach=bool(attach)),
-            num_learners=job.num_learners,
-            config_files=config_files,
-            nproc_per_learner=job.nproc_per_learner,
-            gpus_per_learner=job.gpus_per_learner,
-            max_restarts=job.max_restarts,
-            grace_seconds=job.shutdown_seconds,
-            listen=job.listen,
-            environment=environment,
-        )
+        script = training_command(_as_list(command), attach=bool(attach))
+        self._plan = LaunchPlan(**vars(job), script=script, config_files=config_files, environment=environment)
         self._variables = attach_variable(attach) | as_variables(num_ranks=self._plan.num_processes)
         self._backend: Backend = backend or LocalBackend()
         self._settings = run_settings(defaults) | settings
@@ -169,7 +160,6 @@ class Run:
         for name, flag in ("total_steps", "--total-steps"), ("total_tokens", "--total-tokens"):
             if job.epochs is not None and name in self._settings:
                 raise ConfigError(f"--epochs and {flag} both set the length of the run. Pass only one of them.")
-        self._epochs = job.epochs
         self._resume = resume
         self._syncer_options = {
             "advertise": job.advertise,
@@ -206,7 +196,7 @@ class Run:
             raise DiLoCoError("This run was already started. Create a new Run with resume=True to continue it.")
         with RunDirectory(self.run_dir) as directory:  # a new directory is removed again after an error
             stored = self._stored_settings(directory)
-            epochs = str(self._epochs or "") or (stored_epochs(directory) if self._resume else "")
+            epochs = str(self._plan.epochs or "") or (stored_epochs(directory) if self._resume else "")
             environment = self._plan.environment | self._variables | as_variables(epochs=epochs)
             supervisor = self._backend.supervisor(directory, dataclasses.replace(self._plan, environment=environment))
             settings = stored or self._new_settings(supervisor.num_startable_learners)

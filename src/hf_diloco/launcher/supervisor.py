@@ -123,11 +123,8 @@ class Supervisor(abc.ABC):
             if address := self._start_syncer(options):
                 for index in range(1, len(self._stop_channels)):
                     log = self.directory.logs / f"shard-{index}.log"
-                    self.shards.append(
-                        self._syncer_worker(
-                            self.start_shard(index, log, address), lambda: self.directory.load_status().merges
-                        )
-                    )
+                    shard = self.start_shard(index, log, address)
+                    self.shards.append(self._syncer_worker(shard, lambda: self.directory.load_status().merges))
                 self._start_learners(address, options.get("num_shards", len(self.learner_ids)))
                 self._watch()
         finally:

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.accelerate_config import AccelerateConfig, config_of_each
@@ -53,7 +53,7 @@ def _spec(plan: LaunchPlan, backend: RayOptions, config: AccelerateConfig, has_g
     bundle = {"CPU": (backend.cpus_per_learner or num_processes) // num_nodes or 1.0}
     if plan.gpus_per_learner or (plan.gpus_per_learner is None and has_gpus and not config.use_cpu):
         bundle["GPU"] = (plan.gpus_per_learner or num_processes) // num_nodes
-    config = config.on_device(use_cpu="GPU" not in bundle)
+    config = replace(config, use_cpu="GPU" not in bundle)
     return LearnerSpec(num_nodes=num_nodes, num_processes=num_processes, bundle=bundle, config=config)
 
 

@@ -49,7 +49,7 @@ class RayRun(Supervisor):
         super().__init__(
             directory,
             plan.num_learners,
-            grace_seconds=plan.grace_seconds,
+            grace_seconds=plan.shutdown_seconds,
             max_restarts=DEFAULT_MAX_RESTARTS if plan.max_restarts is None else plan.max_restarts,
             listen=plan.listen or join_address(self._host, 0),
         )
