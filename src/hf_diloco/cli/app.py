@@ -58,28 +58,13 @@ class _AddressCommand(_Command):
         return super().parse_args(ctx, reordered)
 
 
-# Each command lives in the module of its name. All arguments after a script belong to the script, even --help.
-_ENDS_WITH_SCRIPT = {"context_settings": {"allow_interspersed_args": False}}
-COMMANDS: dict[str, dict[str, Any]] = {
-    "launch": {"no_args_is_help": True, **_ENDS_WITH_SCRIPT},
-    "join": {"no_args_is_help": True, "cls": _AddressCommand, **_ENDS_WITH_SCRIPT},
-    "plan": {"no_args_is_help": True},
-    "syncer": {"no_args_is_help": True},
-    "token": {"no_args_is_help": True},
-    "shard": {"no_args_is_help": True},
-    "status": {"no_args_is_help": True},
-    "stop": {"no_args_is_help": True},
-    "evict": {"no_args_is_help": True},
-    "reset": {"no_args_is_help": True},
-    "branch": {"no_args_is_help": True},
-    "report": {"no_args_is_help": True},
-    "doctor": {},
-    "replay": {"no_args_is_help": True},
-    "export": {"no_args_is_help": True},
-    "simulate": {},
-    "chaos": _ENDS_WITH_SCRIPT,
-    "guard": {"no_args_is_help": True, **_ENDS_WITH_SCRIPT},
-}
+# Each command lives in the module of its name.
+COMMANDS = (
+    "launch", "join", "plan", "syncer", "token", "shard", "status", "stop", "evict", "reset", "branch", "report",
+    "doctor", "replay", "export", "simulate", "chaos", "guard",
+)  # fmt: skip
+_NEED_NO_ARGUMENTS = ("doctor", "simulate", "chaos")
+_END_WITH_SCRIPT = ("launch", "join", "chaos", "guard")  # All arguments after a script belong to it, even --help.
 _SET_TRANSPORT = ("join", "syncer", "shard", "doctor", "replay", "chaos")  # `launch` passes the option to `Run`
 
 
@@ -96,14 +81,18 @@ def make_app(*names: str) -> typer.Typer:
     )
     app.callback()(_about)
     for name in names or COMMANDS:
-        settings: dict[str, Any] = {"cls": _Command, **COMMANDS[name]}
         command = getattr(importlib.import_module(f"hf_diloco.cli.commands.{name}"), name)
         if name in (*COMMON_OPTIONS, *_SET_TRANSPORT):
             from hf_diloco.cli.options import with_full_help, with_transport  # keeps `guard` lightweight
 
             command = with_full_help(command) if name in COMMON_OPTIONS else command
             command = with_transport(command) if name in _SET_TRANSPORT else command
-        app.command(short_help=(command.__doc__ or "").partition("\n")[0], **settings)(command)
+        app.command(
+            cls=_AddressCommand if name == "join" else _Command,
+            short_help=(command.__doc__ or "").partition("\n")[0],
+            no_args_is_help=name not in _NEED_NO_ARGUMENTS,
+            context_settings={"allow_interspersed_args": name not in _END_WITH_SCRIPT},
+        )(command)
     return app
 
 

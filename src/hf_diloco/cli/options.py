@@ -93,15 +93,10 @@ Weights = Annotated[
 SkipData = Annotated[
     bool, typer.Option("--skip-data", help="With --rollback-to, never train on the data of the undone steps again.")
 ]
-Epochs = Annotated[float | None, job_option("epochs")]
-ShutdownSeconds = Annotated[float, job_option("shutdown_seconds")]
 RunDir = Annotated[Path | None, job_option("run_dir")]
-Advertise = Annotated[str | None, job_option("advertise")]
-ReportTo = Annotated[str | None, job_option("report_to")]
-MetricsPort = Annotated[str | None, job_option("metrics_port")]
 
 
-def read_job_file(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
+def read_job_file(ctx: typer.Context, value: Any) -> Any:
     """Load option defaults from the `diloco_config` sections of the config files."""
     paths = [Path(path) for path in (value if isinstance(value, list | tuple) else [value]) if path]
     if ctx.command.name == "join":
@@ -110,7 +105,7 @@ def read_job_file(ctx: typer.Context, param: typer.CallbackParam, value: Any) ->
         ctx.default_map = resolve_defaults(paths, {TRANSPORT_VARIABLE: os.environ.get(TRANSPORT_VARIABLE, "")})
     elif ctx.command.name != "launch":  # `Run` resolves the defaults of `launch`
         ctx.default_map = run_settings(job_defaults(paths))
-    return () if value is None and param.multiple else value  # Typer 0.19 and earlier cannot convert None to a list
+    return value
 
 
 def config_file_option(text: str) -> Any:
@@ -275,6 +270,6 @@ def _number_or_auto(hint: Any) -> dict[str, Any]:
 
 def _shown(default: Any) -> str | bool:
     """Format a default value for `--help`. Return ``False`` to hide a default of ``None``."""
-    return (
-        False if default is None else ":".join(map(str, default if isinstance(default, tuple) else [default])).lower()
-    )
+    if default is None:
+        return False
+    return ":".join(map(str, default if isinstance(default, tuple) else [default])).lower()

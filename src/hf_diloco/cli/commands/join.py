@@ -76,7 +76,7 @@ def join(
     ] = None,
     module: options.Module = False,
     max_restarts: Annotated[int, options.job_option("max_restarts", show_default=True)] = DEFAULT_MAX_RESTARTS,
-    shutdown_seconds: options.ShutdownSeconds = DEFAULT_SHUTDOWN_SECONDS,
+    shutdown_seconds: Annotated[float, options.job_option("shutdown_seconds")] = DEFAULT_SHUTDOWN_SECONDS,
     no_attach: options.NoAttach = False,
     state_dir: Annotated[
         Path | None,
@@ -87,7 +87,7 @@ def join(
             rich_help_panel=options.LEARNERS,
         ),
     ] = None,
-    epochs: options.Epochs = None,
+    epochs: Annotated[float | None, options.job_option("epochs")] = None,
     gpus_per_learner: Annotated[
         int | None,
         options.job_option(

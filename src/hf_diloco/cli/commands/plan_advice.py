@@ -10,7 +10,6 @@ from hf_diloco.launcher.commands import as_flags
 from hf_diloco.protocol.syncer.transfers.link_policy import SMALLEST_FORMAT
 from hf_diloco.tools.simulate.forecast import DEFAULT_DEVICE_BATCH, Forecast
 from hf_diloco.tools.simulate.merge_cost import SyncerCpu
-from hf_diloco.tools.simulate.plan import Needs, Site
 from hf_diloco.tools.simulate.syncer_size import CORE_COUNTS
 
 _COMPARABLE_GOODPUT = 0.95
@@ -85,7 +84,7 @@ def notes(forecast: Forecast) -> Iterator[str]:
         yield warning
     if site.num_learners > 1 and (warning := few_merges_warning(forecast.num_intervals, is_planned=True)):
         yield warning
-    yield from _hardware_limits(needs, site)
+    yield from _hardware_limits(forecast)
     if needs.may_whiten:
         yield from _damping_notes(forecast)
     is_coarse = needs.upload_format == SMALLEST_FORMAT
@@ -121,7 +120,8 @@ def _damping_notes(forecast: Forecast) -> Iterator[str]:
         yield f"  With {size_range}, the syncer {_DAMPING_BY_BLOCKS[blocks]}."
 
 
-def _hardware_limits(needs: Needs, site: Site) -> Iterator[str]:
+def _hardware_limits(forecast: Forecast) -> Iterator[str]:
+    needs, site = forecast.needs, forecast.site
     if needs.config.syncer_shards > 1:
         yield (
             "These estimates assume one host per syncer shard, as with --backend ray or `hf-diloco shard`. "
@@ -142,7 +142,7 @@ def _hardware_limits(needs: Needs, site: Site) -> Iterator[str]:
             f"The syncer's CPU will make merges {figures(load)} times less frequent than requested. Use more "
             "--syncer-cores, or omit --sync-every, --syncer-shards and --preset to get settings that fit."
         )
-    if (load := _learner_load(needs, site)) > 1:
+    if (load := needs.cpu_seconds(forecast.cpu).learner * needs.merges_per_second(site)) > 1:
         yield (
             f"Encoding on the learners will make merges {figures(load)} times less frequent than requested. Raise "
             "HF_DILOCO_LEARNER_THREADS or --sync-every."
@@ -154,7 +154,3 @@ def _hardware_limits(needs: Needs, site: Site) -> Iterator[str]:
         )
     if (excess := needs.merges_per_second(site) / needs.merges_per_second_in_flight(site)) > 1:
         yield f"The round trip will make merges {figures(excess)} times less frequent. Raise --sync-every."
-
-
-def _learner_load(needs: Needs, site: Site) -> float:
-    return needs.cpu_seconds(site.syncer_cpu).learner * needs.merges_per_second(site) if site.syncer_cpu else 0.0

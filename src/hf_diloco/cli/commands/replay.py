@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco replay`` command."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -27,13 +27,8 @@ from hf_diloco.tools.simulate.cluster import DECOUPLED, METHODS, Cluster
 
 Row = dict[str, Any]
 _HEADER_WIDTH = 9  # the width of a result column
-_MATTER_TO_OTHERS = {
-    "preset",
-    "sync_every",
-    "num_fragments",
-    "overlap_steps",
-    "wire_format",
-}  # settings that also affect streaming or synchronous DiLoCo
+# These settings also affect streaming or synchronous DiLoCo.
+_MATTER_TO_OTHERS = {"preset", "sync_every", "num_fragments", "overlap_steps", "wire_format"}
 
 
 @with_flags(Cluster, "given", "Cluster", str)

@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco syncer`` command."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import signal
@@ -14,18 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.console import Console
 
-from hf_diloco.cli.options import (
-    NETWORK,
-    Advertise,
-    MetricsPort,
-    ReportTo,
-    SkipData,
-    Weights,
-    config_file_option,
-    job_option,
-    rollback_option,
-    with_resumable_settings,
-)
+from hf_diloco.cli import options
 from hf_diloco.config import split_address
 from hf_diloco.core.factories import factory_names
 from hf_diloco.core.quality_warnings import outdated_tensors_warning
@@ -60,22 +47,24 @@ _INCOMPLETE = 78  # the exit code of a finished run whose model lacks something
 _NEW_RUN = "To start a new run, choose another --run-dir."
 
 
-@with_resumable_settings
+@options.with_resumable_settings
 def syncer(
-    listen: Annotated[str, job_option("listen", show_default=False)],
-    run_dir: Annotated[Path, job_option("run_dir", show_default=False)],
+    listen: Annotated[str, options.job_option("listen", show_default=False)],
+    run_dir: Annotated[Path, options.job_option("run_dir", show_default=False)],
     settings: dict[str, Any],
     go_back_to: Annotated[
-        int | None, rollback_option("--go-back-to", note="Repeating the command does not repeat the rollback.")
+        int | None, options.rollback_option("--go-back-to", note="Repeating the command does not repeat the rollback.")
     ] = None,
-    skip_data: SkipData = False,
-    accelerate_config: Annotated[Path | None, config_file_option("The job's Accelerate config file.")] = None,
-    advertise: Advertise = None,
-    report_to: ReportTo = None,
-    metrics_port: MetricsPort = None,
+    skip_data: options.SkipData = False,
+    accelerate_config: Annotated[Path | None, options.config_file_option("The job's Accelerate config file.")] = None,
+    advertise: Annotated[str | None, options.job_option("advertise")] = None,
+    report_to: Annotated[str | None, options.job_option("report_to")] = None,
+    metrics_port: Annotated[str | None, options.job_option("metrics_port")] = None,
     no_tls: Annotated[
         bool,
-        typer.Option("--no-tls", help="Disable TLS. Use this only on an encrypted network.", rich_help_panel=NETWORK),
+        typer.Option(
+            "--no-tls", help="Disable TLS. Use this only on an encrypted network.", rich_help_panel=options.NETWORK
+        ),
     ] = False,
     extend: Annotated[
         bool, typer.Option("--extend", help="Continue a finished run that ended early, or is given a greater length.")
@@ -85,7 +74,7 @@ def syncer(
     ] = False,
     run_epochs: Annotated[  # not `epochs`, which a config file sets for the learners
         float | None,
-        job_option(
+        options.job_option(
             "epochs",
             "--epochs",
             help="Set or change the run's epochs. Learners need the same number, as in the printed command.",
@@ -95,7 +84,7 @@ def syncer(
         int, typer.Option(metavar="CODE", min=0, max=125, help="Exit code after a graceful stop before the run's end.")
     ] = 1,
     launched: Annotated[bool, typer.Option("--launched", hidden=True)] = False,  # Its launcher judges the run.
-    weights: Weights = None,
+    weights: options.Weights = None,
 ) -> None:
     """Start only the syncer, and print the command that adds a learner.
 
