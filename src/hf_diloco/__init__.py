@@ -3,8 +3,6 @@
 Importing this package loads neither torch nor transformers; the names below are loaded when first used.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 from typing import TYPE_CHECKING, Any

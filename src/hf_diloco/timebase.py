@@ -1,8 +1,8 @@
 """The clock of the code that runs in both real and virtual time. Such a module imports this one as ``time``."""
 
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
 _virtual_clock: ContextVar[Callable[[], float] | None] = ContextVar("virtual_clock", default=None)
@@ -14,11 +14,6 @@ def monotonic() -> float:
     return time.monotonic() if clock is None else clock()
 
 
-@contextmanager
-def virtual(clock: Callable[[], float]) -> Iterator[None]:
-    """Make :func:`monotonic` read ``clock`` in this thread."""
-    token = _virtual_clock.set(clock)
-    try:
-        yield
-    finally:
-        _virtual_clock.reset(token)
+def virtual(clock: Callable[[], float]) -> AbstractContextManager[object]:
+    """Make :func:`monotonic` read ``clock`` in this thread, until the ``with`` block ends."""
+    return _virtual_clock.set(clock)
