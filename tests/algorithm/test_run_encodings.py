@@ -40,8 +40,8 @@ def merge(state, update, outer_step, wire_format="fp32"):
 def test_run_publishes_and_recovers_its_own_encoding(config, wire_format, encoding):
     state, recovered = GlobalState(LAYOUT, config), GlobalState(LAYOUT, config)
     merge(state, normal(0), 1, wire_format)
-    difference, found = state.payload(0, full=False)
-    assert found == encoding
+    difference = state.differences[0].newest()
+    assert state.differences[0].formats_since(Version(1, 0)) == [encoding]
     assert recovered.replay(0, difference, state.versions[0], state.digests[0], {})
     assert torch.equal(recovered.published[0], state.published[0])
 
@@ -49,9 +49,9 @@ def test_run_publishes_and_recovers_its_own_encoding(config, wire_format, encodi
 def test_journal_is_decoded_whichever_encoding_the_run_now_has():
     state, recovered = GlobalState(LAYOUT, SyncerConfig(preset="paper")), GlobalState(LAYOUT, DEFAULT)
     merge(state, normal(0), 1, "int4")
-    difference, _ = state.payload(0, full=False)
+    difference = state.differences[0].newest()
     assert recovered.replay(0, difference, state.versions[0], state.digests[0], {})
-    assert recovered.payload(0, full=False)[1] == "int4"
+    assert recovered.differences[0].formats_since(Version(1, 0)) == ["int4"]
 
 
 @pytest.mark.parametrize(

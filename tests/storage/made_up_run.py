@@ -58,7 +58,7 @@ class MadeUpRun:
             index, version = self.step % NUM_FRAGMENTS, Version(1, self.step)
             update_id = f"a/{self.step}"
             self.state.merge(index, torch.randn(FRAGMENT_PARAMETERS), version, {0: update_id})
-            difference, _ = self.state.payload(index, full=False)
+            difference = self.state.differences[index].newest()
             self.tape.write(
                 "round", round=version, fragment_index=index, version=version, digest=self.state.digests[index],
                 participants=[{"learner_id": 0, "update_id": update_id, "steps": 1, "tokens": 1}],

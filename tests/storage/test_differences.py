@@ -47,6 +47,10 @@ def merged(directory, *wire_formats):
     return state, values, entries
 
 
+def bytes_in_memory(state):
+    return sum(one.num_bytes for one in state.differences[0]._chain if one.in_memory is not None)
+
+
 def bytes_to_catch_up(state, values, num_behind):
     step = NUM_MERGES - num_behind
     message = ms.Publication(
@@ -68,7 +72,7 @@ def test_learner_gets_differences_only_if_they_are_much_smaller_than_the_fragmen
     for num_behind in range(1, NUM_MERGES + 1):
         expected = num_behind * one if num_behind * one <= 3 * SIZE else 4 * SIZE
         assert bytes_to_catch_up(state, values, num_behind) == expected
-    assert state.differences[0].memory_bytes == one
+    assert bytes_in_memory(state) == one
     assert len(checkpoints_by_step(tmp_path / "journal")) * one < 4 * SIZE + one
 
 
@@ -96,4 +100,4 @@ def test_differences_survive_a_restart(tmp_path, resumed_with):
     replay_journal(tmp_path, state, entries)
     state.stamp(0, 2)
     assert [bytes_to_catch_up(state, values, n) for n in (0, 3)] == [0, 3 * encoded_size(SIZE, "int4")]
-    assert state.differences[0].memory_bytes == 0
+    assert bytes_in_memory(state) == 0

@@ -158,7 +158,8 @@ def replay_journal(directory: Path, state: GlobalState, entries: Iterable[Journa
         if difference is None or not state.replay(index, difference, result.version, result.digest, result.merged):
             torn.add(index)
         else:
-            state.offload_difference(index, read)
+            state.differences[index].stored(read)
+            state.differences[index].evict()
 
 
 def read_entry(directory: Path, place: Place | None, num_bytes: int) -> Tensor | None:

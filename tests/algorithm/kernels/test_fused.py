@@ -198,7 +198,8 @@ def run_merges(arithmetic, config, learner_counts=(3, 1, 2, 3)):
             update = encoded(normal(size, 10 * step + learner) / 100, config.wire_format)
             accumulator.add(state.pseudogradient(0, update, stale_anchor=learner == 1), 1.0 + learner)
         state.merge(0, accumulator.result(), Version(1, step), dict.fromkeys(range(num_learners), "update"))
-        difference = Encoded(*state.payload(0, full=False), size)
+        (encoding,) = state.differences[0].formats_since(Version(1, step - 1))
+        difference = Encoded(state.differences[0].newest(), encoding, size)
         assert REFERENCE.advance(before, difference, None, torch.empty(size), None) == state.digests[0]
         assert codec.digest(state.published[0]) == state.digests[0]
     return state

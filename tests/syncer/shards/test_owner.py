@@ -115,4 +115,4 @@ def test_merge_is_reported_only_after_a_failed_sync_is_repeated(owner, monkeypat
     is_repaired.set()
     (report,) = wait_until(owner.poll, "the merge")
     assert (owner.journal_error, report.place[1]) == (None, 0)
-    assert torch.equal(owner.journal.read(report.place, report.num_bytes), owner.state.payload(0, full=False)[0])
+    assert torch.equal(owner.journal.read(report.place, report.num_bytes), owner.state.differences[0].newest())

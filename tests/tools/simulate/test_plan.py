@@ -32,8 +32,11 @@ def test_memory_and_disk_estimates_match_real_syncer(tmp_path, num_learners, on_
     for fragment in needs.layout.fragments:
         updates = dict.fromkeys(range(num_learners), "a")
         state.merge(fragment.index, torch.ones(fragment.num_parameters), Version(1, 1), updates)
+    held = [tensor for index in range(5) for tensor in state.live_tensors(index).values()]
+    held += [previous for previous in state._previous if previous is not None]
     # Without a journal to read it from, the state also keeps the last difference of each fragment.
-    assert needs.state + needs.merges == pytest.approx(state.size_bytes, rel=0.01)
+    held += [differences.newest() for differences in state.differences]
+    assert needs.state + needs.merges == pytest.approx(sum(tensor.nbytes for tensor in held), rel=0.01)
     groups = ((f"fragment-{index}", state.save_fragment(index).tensors) for index in range(5))
     files = save_checkpoint(tmp_path, 1, groups, {}, {}).iterdir()
     assert needs.checkpoint == pytest.approx(sum(path.stat().st_size for path in files if path.is_file()), rel=0.01)

@@ -60,16 +60,8 @@ class RecentDifferences:
     def clear(self) -> None:
         self._chain.clear()
 
-    @property
-    def memory_bytes(self) -> int:
-        return sum(one.num_bytes for one in self._chain if one.in_memory is not None)
-
     def newest(self) -> Tensor | None:
         return self._chain[-1].load() if self._chain else None
-
-    @property
-    def newest_format(self) -> str:
-        return self._chain[-1].wire_format
 
     def _after(self, base: Version | None) -> list[_Difference]:
         return list(itertools.dropwhile(lambda one: one.base != base, self._chain))

@@ -66,11 +66,6 @@ class SavedFragment:
     tensors: Mapping[str, Tensor]  # value and published (flat fp32), and the outer optimizer's state, such as momentum
 
 
-def published_tensors(layout: FragmentLayout, published: Sequence[Tensor]) -> dict[str, Tensor]:
-    """Assemble the flat fragments in ``published`` into a dict that maps parameter names to tensors."""
-    return dict(PublishedTensors(layout, published.__getitem__))
-
-
 def apply_journaled(
     arithmetic: Arithmetic, published: Tensor, difference: Tensor, expected: str, out: Tensor
 ) -> str | None:
@@ -336,17 +331,6 @@ class GlobalState:
         self.arithmetic.advance(held, Encoded(payload, encoding, len(value)), None, copy, None)
         return payload, copy
 
-    def offload_difference(self, fragment_index: int, read: Callable[[], Tensor | None]) -> None:
-        """Evict a fragment's last parameter difference from memory. ``read`` is called to reload it when needed."""
-        self.differences[fragment_index].stored(read)
-        self.differences[fragment_index].evict()
-
-    def payload(self, fragment_index: int, *, full: bool) -> tuple[Tensor, str]:
-        """Return a fragment's last parameter difference (or its fp32 parameters if ``full``) and the encoding."""
-        if full or (difference := self.differences[fragment_index].newest()) is None:
-            return self.published[fragment_index].view(torch.uint8), "fp32"
-        return difference, self.differences[fragment_index].newest_format
-
     def fill(self, message: Publication) -> tuple[Publication, Tensor]:
         """Fill in a ``Publication`` message and return it with its payload: differences or the full parameters."""
         if message.catch_up is not None:
@@ -360,9 +344,8 @@ class GlobalState:
             *earlier, last = self.differences[index].formats_since(message.base) or [self._config.wire_format]
             message = replace(message, wire_format=last, earlier_formats=tuple(earlier), digest=self.digests[index])
             return message, differences
-        payload, wire_format = self.payload(index, full=True)
-        message = replace(message, base=None, wire_format=wire_format, digest=self.digests[index])
-        return message, _NO_CHANGE if message.is_offer else payload
+        message = replace(message, base=None, wire_format="fp32", digest=self.digests[index])
+        return message, _NO_CHANGE if message.is_offer else self.published[index].view(torch.uint8)
 
     def _fill_for_one(self, message: Publication, request: CatchUp) -> tuple[Publication, Tensor]:
         """Encode the difference from a learner's copy, and store the copy that results."""
@@ -412,15 +395,7 @@ class GlobalState:
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the global parameters, as last sent to the learners, keyed by parameter name."""
-        return published_tensors(self.layout, self.published)
-
-    @property
-    def size_bytes(self) -> int:
-        """The total size in bytes of all parameters, cached differences and momentum buffers."""
-        momentum = [buffer for outer in self._outer for buffer in outer.state_dict().values()]
-        held = [*self.values, *self.published, *self._previous, *momentum]
-        cached = sum(differences.memory_bytes for differences in self.differences)
-        return cached + sum(tensor.nbytes for tensor in held if isinstance(tensor, Tensor))
+        return dict(PublishedTensors(self.layout, self.published.__getitem__))
 
     def live_tensors(self, fragment_index: int) -> dict[str, Tensor]:
         """Return a fragment's tensors without copying them. Other threads must first lock it with :attr:`gate`."""

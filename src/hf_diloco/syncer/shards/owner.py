@@ -196,7 +196,8 @@ class FragmentOwner:
             self.state.round_final(index, command.version, self.state.starting_points.reference(index))
         del self._rounds[command.round]
         merged_at = time.monotonic()
-        difference, _ = self.state.payload(index, full=False)
+        difference = self.state.differences[index].newest()
+        assert difference is not None
         written = self.journal.submit(difference)
         report = sm.Merged(
             round=command.round,
