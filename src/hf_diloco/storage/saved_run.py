@@ -453,16 +453,16 @@ def latest_run(directory: RunDirectory) -> SavedRun | None:
 
 def read_history(tape: Path, first_byte: int = 0) -> History:
     """Read a run's history from the tape alone, without a checkpoint."""
-    return History(set(), set(), incarnation=0).read(read_events(tape, first_byte) if tape_exists(tape) else ())
+    return History().read(read_events(tape, first_byte) if tape_exists(tape) else ())
 
 
 @dataclass
 class History:
     """The run's state, reconstructed from a checkpoint and later tape events."""
 
-    known_learners: set[int]  # joined and have not left permanently
-    gone_learners: set[int]  # left permanently
-    incarnation: int  # of the last syncer
+    known_learners: set[int] = field(default_factory=set)  # joined and have not left permanently
+    gone_learners: set[int] = field(default_factory=set)  # left permanently
+    incarnation: int = 0  # of the last syncer
     started: bool = False  # training has started
     final: bool = False  # the checkpoint holds the final parameters
     finished: bool = False  # the run ended and the syncer shut down cleanly

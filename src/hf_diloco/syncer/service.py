@@ -35,7 +35,7 @@ from hf_diloco.storage.status_file import as_status, write_status
 from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.distribution import Distribution
-from hf_diloco.syncer.export.model_card import add_evaluation, add_selection, run_facts, script_facts
+from hf_diloco.syncer.export.model_card import add_evaluation, add_selection, run_facts
 from hf_diloco.syncer.export.model_directory import export_checkpoint, export_model, prepare_export
 from hf_diloco.syncer.guarded_links import GuardedLinks
 from hf_diloco.syncer.history.extension import is_longer, longer_spec, spec_for_new_data
@@ -323,23 +323,11 @@ class Syncer:
 
     def _export(self) -> None:
         """Write the model in another thread, and meanwhile serve the final parameters."""
-        ledger = self._run.ledger
         status = as_status(self.status())
-        num_recipe_steps = status.recipe_total_steps
-        facts = run_facts(
-            self._run.run_spec.config,
-            ledger.accounts.values(),
-            outer_step=self._run.outer_step,
-            last_step=self._run.run_spec.last_step,
-            num_merges=ledger.num_merges,
-            num_participants=ledger.num_participants,
-            coverage=self._run.data.coverage(),
-            workload=ledger.workload,
-            formats=ledger.formats,
-            damping=ledger.damping,
-            recipe_position=(status.recipe_step or 0, num_recipe_steps) if num_recipe_steps else None,
-        )
-        facts |= script_facts(self._run.run_spec)
+        step, num_steps = self._run.outer_step, self._run.run_spec.last_step
+        if status.recipe_total_steps:
+            step, num_steps = status.recipe_step or 0, status.recipe_total_steps
+        facts = run_facts(self._run.run_spec, self._run.ledger, self._run.data.coverage(), step, num_steps)
         members = self._run.view.members
         is_outage = bool(members.connected()) and members.suspended_until is None and not self._has_final_model()
         self._run_clock.begin_saving()

@@ -12,12 +12,13 @@ from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes, ModelPart
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.protocol.messages import Formats
+from hf_diloco.protocol.messages import Formats, Hello
 from hf_diloco.storage import events
-from hf_diloco.storage.run_totals import FormatCounts, Workload
+from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.export import weight_files
 from hf_diloco.syncer.export.model_card import run_facts
 from hf_diloco.syncer.export.model_directory import export_model
+from hf_diloco.syncer.status.accounting import Ledger
 
 pytestmark = pytest.mark.fast
 
@@ -107,9 +108,17 @@ def test_export_loads_layers_in_batches(tmp_path, monkeypatch, kind, is_sharded)
     assert_equal(auto_class.from_pretrained(out), model)
 
 
+def facts_of(ledger, coverage=()):
+    hello = Hello(
+        incarnation="a", host="h", shapes=(("weight", (1,)),), constants_digest="x", total_steps=12, num_shards=None,
+        library_version="1", global_step=0, held=(),
+    )  # fmt: skip
+    return run_facts(RunSpec.from_first(SyncerConfig(num_fragments=1), 0, hello), ledger, coverage, 12, 12)
+
+
 def test_model_card_reports_data_coverage(tmp_path):
     coverage = Coverage(dataset="a", learner_ids=(0, 1), num_examples=100, num_trained=90, num_unread=10)
-    facts = run_facts(SyncerConfig(), [], outer_step=1, num_merges=0, num_participants=0, coverage=[coverage])
+    facts = facts_of(Ledger(1), [coverage])
     export_model({"weight": torch.ones(1)}, {}, {}, tmp_path / "model", facts)
     assert f"- data: {coverage}\n" in (tmp_path / "model" / "README.md").read_text()
 
@@ -231,14 +240,15 @@ def test_invalid_model_config_raises(tmp_path, config):
 
 
 def test_card_gives_the_interval_and_the_formats_that_were_used():
-    counts = FormatCounts()
+    ledger = Ledger(1)
+    ledger.begin(0)
     update = events.Participant(learner_id=0, update_id="a/1", steps=3, tokens=3, wire_format="bf16")
     merge = events.Round(round=(1, 1), fragment_index=0, version=(1, 1), digest="", participants=[update, update])
     for formats in (None, *[Formats("bf16", "int8")] * 3):
         merge.formats = formats
-        counts.add(merge)
-    totals = {"outer_step": 12, "num_merges": 4, "num_participants": 8}
-    facts = run_facts(SyncerConfig(num_fragments=1), [], **totals, workload=Workload(0, 24), formats=counts)
+        ledger.add_merge(merge.participants)
+        ledger.formats.add(merge)
+    facts = facts_of(ledger)
     assert facts["fragments"] == "1, each synchronized every 3.0 steps on average"
     assert facts["wire format"] == "bf16 for updates; int8 (75.0%), bf16 (25.0%) for merged parameters"
-    assert run_facts(SyncerConfig(), [], **totals)["wire format"] == "not recorded"
+    assert facts_of(Ledger(1))["wire format"] == "not recorded"

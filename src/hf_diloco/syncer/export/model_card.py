@@ -4,20 +4,18 @@ import contextlib
 import html
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from hf_diloco.algorithm.rules import rule_of
 from hf_diloco.core.model_notes import ModelNotes
-from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.files import write_whole
 from hf_diloco.storage.run_spec import RunSpec
-from hf_diloco.storage.run_totals import DampingTotals, FormatCounts, Workload
 from hf_diloco.storage.status_file import Status
-from hf_diloco.syncer.status.accounting import Account
+from hf_diloco.syncer.status.accounting import Ledger
 from hf_diloco.syncer.status.offers import script_results
 from hf_diloco.syncer.status.scores import describe_kept, describe_score
 
@@ -27,22 +25,11 @@ _MARKDOWN = re.compile(r"[][\\`*~|$#]|(?<![^\W_])_|_(?![^\W_])|:(?=//)|(?<=www)\
 
 
 def run_facts(
-    config: SyncerConfig,
-    accounts: Iterable[Account],
-    *,
-    outer_step: int,
-    last_step: int | None = None,
-    num_merges: int,
-    num_participants: int,
-    coverage: Sequence[Coverage] = (),
-    workload: Workload | None = None,
-    formats: FormatCounts | None = None,
-    recipe_position: tuple[int, int] | None = None,
-    damping: DampingTotals | None = None,
+    run_spec: RunSpec, ledger: Ledger, coverage: Sequence[Coverage], step: int, num_steps: int
 ) -> dict[str, str]:
-    """Return the training details for the model card. ``num_participants`` is the total over all merges."""
-    accounts = list(accounts)
-    last_step = last_step or config.total_steps
+    """Return the training details for the card of a model that has taken ``step`` of the run's ``num_steps``."""
+    config, accounts = run_spec.config, ledger.accounts.values()
+    num_merges, num_participants = ledger.num_merges, ledger.num_participants
     merged = sum(item.tokens_merged for item in accounts)
     trained = sum(item.tokens_trained for item in accounts)
     lost = sum(item.tokens_lost for item in accounts)
@@ -50,19 +37,15 @@ def run_facts(
     momentum = "chosen automatically" if config.outer_momentum is None else config.outer_momentum
     boost = f", boost {config.outer_boost}" if config.outer_boost else ""
     interval = ""
-    if workload is not None and num_participants:
-        interval = f", each synchronized every {workload.num_steps / num_participants:.1f} steps on average"
+    if ledger.workload is not None and num_participants:
+        interval = f", each synchronized every {ledger.workload.num_steps / num_participants:.1f} steps on average"
     wire_format = "not recorded"
-    if formats is not None and formats.uploads:
+    if (formats := ledger.formats).uploads:
         wire_format = f"{_shares(formats.uploads)} for updates; {_shares(formats.downloads)} for merged parameters"
-    steps = {"steps": f"{outer_step:,} of {last_step:,}" if last_step else f"{outer_step:,}"}
-    if recipe_position is not None:
-        recipe_step, num_recipe_steps = recipe_position
-        steps = {"steps": f"{recipe_step:,} of {num_recipe_steps:,}"}
-    damped = damping.describe(num_merges) if damping is not None else None
+    damped = ledger.damping.describe(num_merges)
     return {
         "learners": f"{sum(item.num_learners for item in accounts)}",
-        **steps,
+        "steps": f"{step:,} of {num_steps:,}",
         "tokens merged": f"{merged:,} of {trained:,} trained" + (f"; {lost:,} lost before merging" if lost else ""),
         **{f"dataset {number}" if len(coverage) > 1 else "data": str(one) for number, one in enumerate(coverage, 1)},
         "merges": f"{num_merges:,}{mean}",
@@ -73,10 +56,11 @@ def run_facts(
         **({"damping": damped} if damped else {}),
         "steps taken during a merge": "kept" if config.on_arrival == "carry" else "overwritten",
         "wire format": wire_format,
+        **_script_facts(run_spec),
     }
 
 
-def script_facts(run_spec: RunSpec) -> dict[str, str]:
+def _script_facts(run_spec: RunSpec) -> dict[str, str]:
     """Return the settings and libraries of the run's script, as far as they are known."""
     facts = {}
     training, recipe = run_spec.hello.training, run_spec.recipe

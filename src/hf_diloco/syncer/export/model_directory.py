@@ -17,10 +17,10 @@ from hf_diloco.core.model_notes import NOTES_FILE, TORCH_SAVE_ENDINGS, WEIGHT_EN
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.checkpoint import check_plain_name, replace_directory
 from hf_diloco.storage.files import NotWrittenError
-from hf_diloco.storage.saved_run import SavedRun
-from hf_diloco.syncer.export.model_card import add_evaluation, model_card, run_facts, script_facts
+from hf_diloco.storage.saved_run import History, SavedRun
+from hf_diloco.syncer.export.model_card import add_evaluation, model_card, run_facts
 from hf_diloco.syncer.export.weight_files import write_weights
-from hf_diloco.syncer.status.accounting import Account
+from hf_diloco.syncer.status.accounting import Ledger
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -96,21 +96,12 @@ def prepare_export(files: Mapping[str, bytes]) -> None:
 
 def export_checkpoint(saved: SavedRun, out: Path) -> str | None:
     """Export the model of a checkpoint. See :func:`export_model`."""
-    num_steps = saved.facts.num_recipe_steps
-    facts = run_facts(
-        saved.run_spec.config,
-        [Account(**values) for values in saved.facts.accounts],
-        outer_step=saved.facts.outer_step,
-        last_step=saved.run_spec.last_step,
-        num_merges=saved.facts.num_merges,
-        num_participants=saved.facts.num_participants,
-        coverage=saved.facts.coverage,
-        workload=saved.facts.workload,
-        formats=saved.facts.formats,
-        damping=saved.facts.damping,
-        recipe_position=(min(saved.step, num_steps), num_steps) if num_steps else None,
-    )
-    facts |= script_facts(saved.run_spec)
+    ledger = Ledger(saved.run_spec.layout.num_fragments)
+    ledger.restore(saved.facts, History(), ())
+    step, num_steps = saved.facts.outer_step, saved.run_spec.last_step
+    if saved.facts.num_recipe_steps:
+        step, num_steps = min(saved.step, saved.facts.num_recipe_steps), saved.facts.num_recipe_steps
+    facts = run_facts(saved.run_spec, ledger, saved.facts.coverage, step, num_steps)
     notice = export_model(saved.lazy_tensors(), saved.auxiliary_tensors, saved.checkpoint.files, out, facts)
     catalog = saved.catalog()
     add_evaluation(Path(out), catalog, catalog.scores.loss_of(saved.digests))

@@ -47,7 +47,7 @@ class _Progress:
                 merges.append(event)
                 num_events = number
         since = itertools.islice(saved.later_events(tape), num_events)
-        return cls(saved, History(set(), set(), saved.facts.incarnation), since, merges)
+        return cls(saved, History(), since, merges)
 
     def checkpoint(self) -> SavedRun:
         """Return the checkpoint with these accounts and this data."""
@@ -184,7 +184,7 @@ def branched(parent: RunDirectory, saved: SavedRun, run_id: str, tape_bytes: int
     kept = _Progress.of_weights(saved, parent.tape)
     kept.ledger.drop_pending()  # the parent merges those tokens
     ancestry = saved.ancestry_in(parent)
-    history = History(set(), set(), saved.facts.incarnation, ancestry=ancestry)
+    history = History(incarnation=saved.facts.incarnation, ancestry=ancestry)
     fork = Fork(
         "branch", ancestry.run_id, saved.facts.outer_step, _next_fork_number(history), kept.ledger.tokens_merged
     )

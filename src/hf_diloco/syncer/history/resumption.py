@@ -113,7 +113,7 @@ class Resumption:
         return base
 
     def _read_tape_alone(self) -> History:
-        history = History(set(), set(), incarnation=0)
+        history = History()
         for event in read_events(self._directory.tape) if self._directory.has_tape else ():
             if isinstance(event, events.Round):
                 raise ConfigError(
