@@ -1,7 +1,5 @@
 """Exports the global model in the same directory layout as ``Trainer.save_model()``."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json
@@ -11,7 +9,12 @@ import shutil
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+from torch import Tensor
 
 from hf_diloco.core.model_notes import NOTES_FILE, TORCH_SAVE_ENDINGS, WEIGHT_ENDINGS, ModelNotes, ModelPart
 from hf_diloco.errors import DiLoCoError
@@ -21,9 +24,6 @@ from hf_diloco.storage.saved_run import History, SavedRun
 from hf_diloco.syncer.export.model_card import add_evaluation, model_card, run_facts
 from hf_diloco.syncer.export.weight_files import write_weights
 from hf_diloco.syncer.status.accounting import Ledger
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 logger = logging.getLogger(__name__)
 
@@ -56,8 +56,6 @@ def export_model(
     Raises:
         DiLoCoError: If ``out`` cannot be written or one of ``files`` is invalid. ``out`` is left unchanged.
     """
-    from safetensors import SafetensorError
-
     for name in files:
         check_plain_name(name)
     notes = ModelNotes.of(files)
@@ -132,8 +130,6 @@ def _write_files(files: Mapping[str, bytes], notes: ModelNotes, directory: Path)
 
 
 def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tensor], directory: Path) -> str | None:
-    from safetensors.torch import save_file
-
     if part.adapter_names is None:
         sources = {name.removeprefix(part.prefix): name for name in all_shapes if name.startswith(part.prefix)}
     else:
@@ -177,8 +173,6 @@ def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tenso
 
 
 def _write_with_torch(state: dict[str, Tensor], target: Path) -> None:
-    import torch
-
     content = io.BytesIO()  # For a full disk, `torch.save` would not raise an `OSError`.
     torch.save(state, content)
     target.write_bytes(content.getbuffer())
@@ -239,8 +233,6 @@ def _model_class(config: dict[str, Any]) -> Any:
 
 def _skeleton(model_class: Any, config_file: Path) -> Any:
     """Instantiate a model on the meta device."""
-    import torch
-
     try:
         # Transformers has its own encoding for infinite values, which it only decodes when it reads a file.
         config = model_class.config_class.from_json_file(config_file)
