@@ -180,9 +180,8 @@ class RunCoordinator:
         self._preemptions: dict[int, str] = {}  # the reasons that learners have announced on their current connection
 
     def _resume(self, saved: SavedRun, resumption: Resumption, directory: RunDirectory) -> Recovered:
-        history, incarnation = resumption.history, resumption.incarnation
-        confirm = partial(resumption.confirm, self._tape)
-        recovery = recover(saved, history, directory.journal, self.state, self._pump, self._tape, incarnation, confirm)
+        history = resumption.history
+        recovery = recover(saved, resumption, directory.journal, self.state, self._pump, self._tape)
         self.data.restore(saved.facts.data, saved.later_events(directory.tape), recovery.merges)
         saved.restore_auxiliary(self.initial_model, history, directory.journal)
         self.ledger.restore(saved.facts, history, recovery.merges)

@@ -10,7 +10,7 @@ from hf_diloco.cli.commands.branch import branch
 from hf_diloco.errors import ConfigError, DiLoCoWarning
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import latest_run, read_history
-from hf_diloco.syncer.history.recipe_position import stored_recipe_step
+from hf_diloco.syncer.history.recipe_position import stored_recipe_position
 from hf_diloco.syncer.monitoring.formatting import steps
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
@@ -78,9 +78,10 @@ def test_run_of_format_7_has_the_step_of_the_examples_that_it_trained(tmp_path):
     directory = RunDirectory(unpack("9e787fb", "stream-recipe-interrupted", tmp_path), create=False)
     saved = latest_run(directory)
     expected = saved.facts.coverage[0].num_trained / saved.run_spec.recipe.size
-    assert stored_recipe_step(saved, saved.history_in(directory)) == expected
+    assert round(stored_recipe_position(saved, saved.history_in(directory))) == expected
 
     # The first checkpoint of such a run has no ratio of steps to tokens.
     run_spec = replace(saved.run_spec, recipe=saved.run_spec.recipe._replace(steps_per_token=0.0))
     facts = replace(saved.facts, accounts=[], workload=saved.facts.workload._replace(num_steps=0))
-    assert stored_recipe_step(replace(saved, run_spec=run_spec, facts=facts), read_history(directory.tape)) == expected
+    position = stored_recipe_position(replace(saved, run_spec=run_spec, facts=facts), read_history(directory.tape))
+    assert round(position) == expected

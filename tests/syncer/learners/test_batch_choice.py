@@ -14,7 +14,7 @@ from hf_diloco.protocol.messages import Notice, Progress
 from hf_diloco.protocol.recipe_batch import RecipeBatch, RecipePosition
 from hf_diloco.protocol.schedule import StepSpec
 from hf_diloco.storage.saved_run import History, latest_run
-from hf_diloco.syncer.history.recipe_position import stored_recipe_step
+from hf_diloco.syncer.history.recipe_position import stored_recipe_position
 from hf_diloco.syncer.learners.batch_choice import BatchChoice
 from hf_diloco.tools.simulate import virtual_run
 from hf_diloco.tools.simulate.virtual_network import Speed
@@ -129,7 +129,7 @@ def test_first_checkpoint_and_the_tape_hold_the_position_after_the_shares_have_c
     history = History(set(), set(), incarnation=1).read(run.lines)
     assert saved.facts.outer_step == 0
     # Each learner trains one step of the recipe per second.
-    assert stored_recipe_step(saved, history) == pytest.approx(8 + 20, abs=1)
+    assert round(stored_recipe_position(saved, history)) == pytest.approx(8 + 20, abs=1)
 
 
 @pytest.mark.parametrize(("stated", "size"), [(None, 8), (8, 8), (4, 4), (16, 16)])

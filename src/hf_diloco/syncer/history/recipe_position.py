@@ -18,13 +18,8 @@ def stored_recipe(saved: SavedRun, history: History, ledger: Ledger) -> RecipeBa
     )
 
 
-def stored_recipe_step(saved: SavedRun, history: History) -> int:
-    """Return the step that a stored run has merged, if its length is set in steps of a recipe."""
-    return round(stored_recipe_position(saved, history))
-
-
 def stored_recipe_position(saved: SavedRun, history: History) -> float:
-    """Like :func:`stored_recipe_step`, but include the merged part of an incomplete step."""
+    """Return the step that a run by steps of a recipe has merged, with the merged part of an incomplete one."""
     ledger = Ledger(saved.run_spec.layout.num_fragments)
     ledger.restore(saved.facts, history, history.merges)
     length = replace(saved.run_spec, recipe=stored_recipe(saved, history, ledger)).length

@@ -1,23 +1,20 @@
 """Restores the global parameters on every shard when the coordinator restarts."""
 
 import logging
-from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.protocol.messages import Version
 from hf_diloco.protocol.shards import STOPPED_WAITING
 from hf_diloco.protocol.syncer.membership.roster import Recovered
 from hf_diloco.storage import events
 from hf_diloco.storage.global_model.state import GlobalState
-from hf_diloco.storage.saved_run import History, SavedRun
+from hf_diloco.storage.saved_run import SavedRun
 from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.pump import EventPump
 
 logger = logging.getLogger(__name__)
-
-Confirm = Callable[[Sequence[Version]], None]  # accepts the restored versions before they are recorded, or raises
 
 
 class Recovery(NamedTuple):
@@ -36,19 +33,13 @@ class Recovery(NamedTuple):
 
 
 def recover(
-    saved: SavedRun,
-    history: History,
-    journal: Path,
-    state: GlobalState,
-    pump: EventPump,
-    tape: Tape,
-    incarnation: int,
-    confirm: Confirm,
+    saved: SavedRun, resumption: Resumption, journal: Path, state: GlobalState, pump: EventPump, tape: Tape
 ) -> Recovery:
     """Restore the latest global parameters on all shards after a restart, blocking until every shard is ready.
 
     Raises ``DiLoCoError`` if the checkpoint is unreadable or the syncer is stopped while waiting for a shard.
     """
+    history, incarnation = resumption.history, resumption.incarnation
     merges, lost = saved.restore(state, history, journal)
     shards = pump.shards
     shards.checkpoint = saved.checkpoint.path
@@ -58,7 +49,7 @@ def recover(
         tape.record(events.Finish(merges=saved.facts.num_merges + len(merges), stopped=True), durable=True)
         raise DiLoCoError(f"{STOPPED_WAITING}: {', '.join(map(str, shards.unrestored))}. The run can be resumed.")
     checkpointed, lost_by_shards = shards.adopt_restored(state)
-    confirm(state.versions)
+    resumption.confirm(tape, state.versions)
     merges = [merge for merge in merges if merge.version <= state.versions[merge.fragment_index]]
     lost += lost_by_shards
     protocol = Recovered(

@@ -26,7 +26,7 @@ from hf_diloco.storage.saved_run import History, SavedRun, archive_newer_checkpo
 from hf_diloco.storage.tape import Tape, read_events
 from hf_diloco.syncer.history import continuation
 from hf_diloco.syncer.history.extension import check_unit
-from hf_diloco.syncer.history.recipe_position import stored_recipe_step
+from hf_diloco.syncer.history.recipe_position import stored_recipe_position
 from hf_diloco.syncer.status.accounting import Ledger
 
 
@@ -158,7 +158,7 @@ class Resumption:
             return self._resize_tokens(saved)
         reached = max([saved.facts.outer_step, *(merge.version.outer_step for merge in self.history.merges)])
         if run_spec.length.unit is Unit.RECIPE_STEPS:
-            reached = stored_recipe_step(saved, self.history)
+            reached = round(stored_recipe_position(saved, self.history))
         if steps not in (None, run_spec.config.total_steps) and (
             steps != self._stored_steps() or (steps > reached and not _may_be_outdated(steps, run_spec))
         ):
@@ -178,15 +178,11 @@ class Resumption:
         total_tokens = self._config.total_tokens
         if total_tokens is None or total_tokens == saved.run_spec.length.amount:
             return None
-        num_merged = self._tokens_merged(saved)
-        if total_tokens <= num_merged:
-            raise ConfigError(f"--total-tokens {total_tokens} is too low: the run has {num_merged:,} already.")
-        return saved.run_spec.with_length(total_tokens)
-
-    def _tokens_merged(self, saved: SavedRun) -> int:
         ledger = Ledger(saved.run_spec.layout.num_fragments)
         ledger.restore(saved.facts, self.history, self.history.merges)
-        return ledger.tokens_merged
+        if total_tokens <= (num_merged := ledger.tokens_merged):
+            raise ConfigError(f"--total-tokens {total_tokens} is too low: the run has {num_merged:,} already.")
+        return saved.run_spec.with_length(total_tokens)
 
     def extend(self, run_spec: RunSpec, tape: Tape, *, has_new_data: bool = False) -> None:
         """Reopen the finished run with the length of ``run_spec``. Call :meth:`begin` next."""
