@@ -108,11 +108,8 @@ def write_whole(path: Path, text: str, *, opener: Callable[[str, int], int] | No
 
 def checksum_of(path: Path) -> str:
     """Return the SHA-256 of a file."""
-    digest = hashlib.sha256()
     with path.open("rb") as file:
-        while piece := file.read(1 << 20):
-            digest.update(piece)
-    return digest.hexdigest()
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def free_bytes(directory: Path) -> int:

@@ -123,7 +123,7 @@ def named_checkpoints(directory: RunDirectory) -> dict[int, tuple[int, Path]]:
 
 def stored_scale(directory: RunDirectory) -> StepScale:
     """Return the scale of the latest readable checkpoint, which names that one and all earlier ones."""
-    for _, path in sorted(checkpoints_by_step(directory.checkpoints).items(), reverse=True):
+    for path in reversed(checkpoint_paths(directory.checkpoints)):
         with contextlib.suppress(DiLoCoError, KeyError, msgspec.ValidationError):
             return msgspec.convert(read_meta(path)["facts"].get("scale", ()), StepScale)
     return StepScale()

@@ -71,7 +71,8 @@ class RunSpec:
             num_shards=config.num_shards or hello.num_shards,
         )
         first = StoredHello.of(hello)
-        return cls(resolved, layout, first, learner_id, recipe=_first_recipe(config, learner_id, first))
+        recipe = RecipeBatch.proposed_by(learner_id, first.step, config.recipe_learners, first.recipe_step)
+        return cls(resolved, layout, first, learner_id, recipe)
 
     def to_dict(self) -> dict[str, Any]:
         return {
@@ -226,10 +227,6 @@ class RunSpec:
             return False
         self.config = dataclasses.replace(self.config, total_steps=hello.total_steps)
         return True
-
-
-def _first_recipe(config: SyncerConfig, learner_id: int, hello: StoredHello) -> RecipeBatch:
-    return RecipeBatch.proposed_by(learner_id, hello.step, config.recipe_learners, hello.recipe_step)
 
 
 def layout_of(

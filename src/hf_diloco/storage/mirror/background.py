@@ -11,7 +11,7 @@ from pathlib import Path
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.storage.checkpoint import checkpoints_by_step, read_meta
+from hf_diloco.storage.checkpoint import checkpoint_paths, read_meta
 from hf_diloco.storage.fragment_files import is_complete
 from hf_diloco.storage.mirror.ownership import MirrorTakenError
 from hf_diloco.storage.mirror.store import open_mirror
@@ -133,8 +133,7 @@ class Mirror:
             self._warn(tape, text, subject="failed")
         if self._is_model_due and self._thread is None:
             self._is_model_due = False
-            *_, final = checkpoints_by_step(self._directory.checkpoints).values()
-            self.upload(final, is_finished=True)
+            self.upload(checkpoint_paths(self._directory.checkpoints)[-1], is_finished=True)
 
     def _check_progress(self, num_requests: int) -> None:
         if num_requests != self._num_requests:
@@ -166,7 +165,7 @@ class Mirror:
 
     def finish(self, *, is_finished: bool, gives_up: Callable[[], bool] = lambda: False) -> str | None:
         """Upload the last checkpoint before the syncer exits. Return a warning if there was a problem."""
-        checkpoints = list(checkpoints_by_step(self._directory.checkpoints).values())
+        checkpoints = checkpoint_paths(self._directory.checkpoints)
         if self._uploader is None or not checkpoints:
             return None
         reason: object = _INTERRUPTED

@@ -229,9 +229,8 @@ def mirror_line(status: Status) -> str:
     return f"mirror: {', '.join(parts)}" if parts else ""
 
 
-def network_of_learner(status: StatusLike) -> tuple[float, float, str]:
+def network_of_learner(status: Status) -> tuple[float, float, str]:
     """Return the mean upload and download rates per learner in bytes/s, and a message if they will decrease later."""
-    status = as_status(status)
     num_training = sum(learner.state == "training" for learner in status.learners) or 1
     received = number(status.bytes_received_per_second) or 0.0
     sent = number(status.bytes_sent_per_second) or 0.0
@@ -264,9 +263,8 @@ def _best_value(status: Status) -> str:
     return f"; best {word(best[0].metric, 40)} {loss(best[0].value)}" if best else ""
 
 
-def start_gate(status: StatusLike) -> str:
+def start_gate(status: Status) -> str:
     """Return the reason why training has not started yet, formatted to follow the word "waiting"."""
-    status = as_status(status)
     if status.state != "waiting" or status.learners_needed is None:
         return ""
     if status.unavailable_shards:

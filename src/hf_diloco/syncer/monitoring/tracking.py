@@ -108,7 +108,7 @@ class Tracking:
         except Exception as error:
             raise ConfigError(f"--report-to {names}: a tracker could not start: {error}") from error
         self._trackers = [_Tracker(tracker) for tracker in accelerator.trackers]
-        self._curves = Curves(as_status(directory.load_status()))
+        self._curves = Curves(directory.load_status())
         self._details_at = 0.0
 
     def log(self, values: StatusLike) -> None:

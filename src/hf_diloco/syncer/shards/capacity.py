@@ -104,8 +104,7 @@ def check_capacity(layout: FragmentLayout, config: SyncerConfig, shard_index: in
 
 def check_resharding(config: SyncerConfig, directory: RunDirectory, saved: SavedRun, history: History) -> None:
     """Raise ``ConfigError`` if changing the number of shards would lose state stored only on the old shards."""
-    versions = saved.versions
-    if saved.is_complete and all(merge.version <= versions[merge.fragment_index] for merge in history.merges):
+    if saved.is_complete and all(saved.includes(merge) for merge in history.merges):
         return
     previous = saved.run_spec.config.syncer_shards
     if saved.is_complete:  # the run may have been resharded since this checkpoint
