@@ -27,9 +27,9 @@ parser.add_argument("--epochs", type=float, default=1)
 options = parser.parse_args()
 
 
-def log(event):
+def log(event, moment=None):
     with Path(f"{options.name}.times").open("a") as file:
-        print(event, time.time(), file=file)
+        print(event, moment or time.time(), file=file)
 
 
 class Pace(TrainerCallback):
@@ -42,11 +42,12 @@ class Pace(TrainerCallback):
         self.ends_at += (1 - OPTIMIZER_SHARE) * options.step_seconds / options.accumulation
 
     def on_step_begin(self, *args, **kwargs):
-        log("begin")
-        self.ends_at = time.time() + OPTIMIZER_SHARE * options.step_seconds
+        self.began_at = time.time()
+        self.ends_at = self.began_at + OPTIMIZER_SHARE * options.step_seconds
 
     def on_optimizer_step(self, *args, **kwargs):
         time.sleep(max(self.ends_at - time.time(), 0))
+        log("begin", self.began_at)  # An empty step has no such event.
         log("end")
 
 

@@ -42,6 +42,8 @@ class Pace(TrainerCallback):
     def on_step_begin(self, args, state, *others, **kwargs) -> None:
         wait_at(str(state.global_step))
         print("x" * 5000 if "--chatty" in sys.argv else "", end="", flush=True)
+
+    def on_pre_optimizer_step(self, *args, **kwargs) -> None:
         time.sleep(0.1 if "--slow" in sys.argv else 0)
 
 

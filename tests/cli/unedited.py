@@ -9,7 +9,7 @@ from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, 
 
 
 class Pace(TrainerCallback):
-    def on_step_begin(self, *args, **kwargs):
+    def on_optimizer_step(self, *args, **kwargs):
         time.sleep(0.3)
 
 

@@ -1,5 +1,6 @@
 """Tests that random values differ or match across learners in the same way as across DDP ranks."""
 
+import itertools
 import random
 
 import numpy as np
@@ -28,8 +29,10 @@ def draws(worker):
     record = {"steps": [], "workers": []}
 
     class Draws(TrainerCallback):
-        def on_step_begin(self, args, state, control, **kwargs):
-            if state.global_step == 2:
+        steps = itertools.count()
+
+        def on_pre_optimizer_step(self, args, state, control, **kwargs):
+            if next(self.steps) == 2:
                 set_seed(100 + args.process_index)
             else:
                 record["steps"] += draw()

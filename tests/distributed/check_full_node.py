@@ -55,7 +55,8 @@ def test_preempted_node_resumes_with_exact_coverage(tmp_path, request, num_ranks
     assert large.wait(DEADLINE_SECONDS) == 0, large.tail()
     num_steps_before = len(read_steps(tmp_path / "steps-0-0.jsonl"))
     assert num_steps_before >= PREEMPTED_AT
-    assert (tmp_path / f"out/learner-0/checkpoint-{num_steps_before}").is_dir()
+    (checkpoint,) = tmp_path.glob("out/learner-0/checkpoint-*")
+    assert int(checkpoint.name.partition("-")[2]) >= num_steps_before  # The count includes empty steps.
     for process in (join(0, num_ranks), small, run.syncer):
         assert process.wait(DEADLINE_SECONDS) == 0, process.tail()
 

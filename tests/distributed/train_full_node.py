@@ -33,11 +33,11 @@ class Recorder(TrainerCallback):
 
     def __init__(self):
         self.rows = []
-        self.num_tokens = 0
+        self.num_tokens = self.num_steps = 0
 
     def on_step_begin(self, args, state, control, **kwargs):
         if args.world_size == 1:
-            wanted = min(state.global_step, NUM_STEPS - 5)
+            wanted = min(self.num_steps, NUM_STEPS - 5)
             wait_until(lambda: len(read_steps(Path("steps-0-0.jsonl"))) >= wanted, "the large learner", 3000)
 
     def on_optimizer_step(self, args, state, control, optimizer, **kwargs):
@@ -46,7 +46,8 @@ class Recorder(TrainerCallback):
         with open(f"steps-{os.environ['HF_DILOCO_LEARNER_ID']}-{args.process_index}.jsonl", "a") as file:
             print(json.dumps(record), file=file)
         self.rows, self.num_tokens = [], 0
-        if state.global_step + 1 == PREEMPTED_AT and args.process_index == 1:
+        self.num_steps += 1
+        if adam_step == PREEMPTED_AT and args.process_index == 1:
             os.kill(os.getpid(), signal.SIGTERM)
 
 

@@ -20,6 +20,8 @@ class Slow(TrainerCallback):
     def on_step_begin(self, args, state, control, **kwargs) -> None:
         if state.global_step == 0:
             print("first step", flush=True)
+
+    def on_pre_optimizer_step(self, *args, **kwargs) -> None:
         time.sleep(self._step_seconds)
 
     def on_prediction_step(self, *args, **kwargs) -> None:

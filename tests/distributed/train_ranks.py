@@ -39,15 +39,21 @@ class Diary(TrainerCallback):
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("w")
+        self._has_trained = True
 
     def on_train_begin(self, *args, model=None, **kwargs) -> None:
         self._write(model, step=0, begins=True)
+
+    def on_optimizer_step(self, *args, **kwargs) -> None:
+        self._has_trained = True
 
     def on_step_end(self, args, state, control, model=None, lr_scheduler=None, **kwargs) -> None:
         self._write(model, step=state.global_step, rate=lr_scheduler.get_last_lr()[0])
 
     def _write(self, model, **facts) -> None:
-        facts["digest"] = digest(torch.cat([value.flatten() for value in values(model).values()]))
+        if self._has_trained:  # Gathering the parameters in each empty step would starve a slow learner.
+            facts["digest"] = digest(torch.cat([value.flatten() for value in values(model).values()]))
+            self._has_trained = False
         print(json.dumps(facts), file=self._file, flush=True)
 
 

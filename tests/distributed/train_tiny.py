@@ -19,13 +19,16 @@ class Pace(TrainerCallback):
 
     def __init__(self, seconds: float, hang_while: Path | None = None) -> None:
         self._seconds, self._hang_while = seconds, hang_while
-        self._until = 0.0
+        self._began_at = self._until = 0.0
 
     def on_step_begin(self, args, state, control, **kwargs) -> None:
         while self._hang_while and self._hang_while.exists():
             time.sleep(0.05)
         time.sleep(max(self._until - time.monotonic(), 0.0))
-        self._until = time.monotonic() + self._seconds
+        self._began_at = time.monotonic()
+
+    def on_optimizer_step(self, *args, **kwargs) -> None:
+        self._until = self._began_at + self._seconds
 
 
 class Beginning(TrainerCallback):

@@ -105,8 +105,9 @@ def test_framework_trains_despite_interruptions(project):
     assert project.process.wait(SECONDS) == 1
     assert "failed" not in project.output(), project.output()
     for learner_id, record in enumerate(stopped):
-        step = record.read_text().count("\n")
-        assert (path / f"out/learner-{learner_id}/checkpoint-{step}/trainer_state.json").exists()
+        states = path.glob(f"out/learner-{learner_id}/checkpoint-*/trainer_state.json")
+        saved_step = max(json.loads(state.read_text())["global_step"] for state in states)
+        assert saved_step >= record.read_text().count("\n")  # The count includes empty steps.
 
     (path / "pause").touch()
     project.launch("--resume", "--restart")

@@ -24,22 +24,22 @@ pytestmark = [
 STEPS = 1000  # the run's length, which no test reaches
 
 
-class Dies(TrainerCallback):
-    """Raises after a step without leaving the run, as if the process had been killed."""
+class SavesAndDies(TrainerCallback):
+    """Saves after every fourth step that the learner trains, and raises after the tenth without leaving the run.
 
-    def __init__(self, step):
-        self.step = step
+    Trainer's count also depends on the speed of the other learner.
+    """
+
+    num_steps = saved_step = 0
+
+    def on_optimizer_step(self, *args, **kwargs):
+        self.num_steps += 1
 
     def on_step_end(self, args, state, control, **kwargs):
-        if state.global_step == self.step:
+        if self.num_steps == 10:
             raise RuntimeError("killed")
-
-
-class SavesEveryFourthStep(TrainerCallback):
-    """Counts the learner's own steps. `save_steps` counts the recipe's, which also depend on the other's speed."""
-
-    def on_step_end(self, args, state, control, **kwargs):
-        control.should_save |= args.save_strategy == "steps" and state.global_step % 4 == 0
+        if args.save_strategy == "steps" and self.num_steps % 4 == 0:
+            control.should_save, self.saved_step = True, state.global_step
 
 
 class LeavesWhen(TrainerCallback):
@@ -48,6 +48,8 @@ class LeavesWhen(TrainerCallback):
 
     def on_step_end(self, args, state, control, **kwargs):
         control.should_training_stop = control.should_training_stop or self.event.is_set()
+
+    def on_optimizer_step(self, *args, **kwargs):
         threading.Event().wait(0.002)
 
 
@@ -87,7 +89,8 @@ class RejoinRun(Run):
         self.arguments = {"max_steps": STEPS, "save_strategy": "steps", "save_steps": STEPS, **arguments}
         self.began = AtStart()
         other = self.trainer(0, LeavesWhen(self.over), save_strategy="no")
-        self.first = self.trainer(1, SavesEveryFourthStep(), Dies(10))
+        self.crashed = SavesAndDies()
+        self.first = self.trainer(1, self.crashed)
         self.again = self.trainer(1, self.began, SignalsStep(self.stepped), LeavesWhen(self.over))
         self.began.adapter = adapter(self.again)
         self.thread.start()
@@ -158,7 +161,7 @@ def lora(seed):
 def test_rejoin_uses_local_optimizer_state_and_global_parameters(start, model, by_path, caplog):
     run = start(model=model)
     checkpoint = last_checkpoint(run.first.args.output_dir)
-    assert checkpoint.endswith("out/learner-1/checkpoint-8")
+    assert checkpoint.endswith(f"out/learner-1/checkpoint-{run.crashed.saved_step}")
     with caplog.at_level("INFO", "hf_diloco"):
         began = run.rejoin(resume_from_checkpoint=checkpoint if by_path else True)
     assert "[learner 1] resuming with the restored optimizer state" in caplog.text
@@ -167,7 +170,7 @@ def test_rejoin_uses_local_optimizer_state_and_global_parameters(start, model, b
     assert began.state.keys() == saved.keys()
     for index, entry in saved.items():
         assert all(torch.equal(began.state[index][key], value) for key, value in entry.items())
-    assert began.trainer_step == 8
+    assert began.trainer_step == run.crashed.saved_step
 
     assert began.rate == pytest.approx(1e-3 * (1 - round(began.progress * STEPS) / STEPS), rel=1e-12)
 
@@ -188,7 +191,7 @@ def test_rejoin_without_optimizer_state_starts_from_the_summary(start, arguments
     num_steps = int(num_inherited) + began.num_steps
     assert {int(entry["step"]) for entry in run.again.optimizer.state.values()} == {num_steps}
     assert began.state == {}
-    assert began.trainer_step == (0 if "save_strategy" in arguments else 8)
+    assert began.trainer_step == (0 if "save_strategy" in arguments else run.crashed.saved_step)
 
 
 def test_rejoin_with_another_optimizer_uses_lr_warmup(start, caplog):
@@ -211,6 +214,6 @@ def test_missing_checkpoint_error_includes_directory(start, tmp_path):
 def test_rejoin_with_schedule_free_optimizer_keeps_moments_and_updates_weights(start):
     run = start(optim="schedule_free_adamw", lr_scheduler_type="constant")
     began = run.rejoin(resume_from_checkpoint=True)
-    saved = torch.load(f"{run.first.args.output_dir}/checkpoint-8/optimizer.pt")["state"]
+    saved = torch.load(f"{run.first.args.output_dir}/checkpoint-{run.crashed.saved_step}/optimizer.pt")["state"]
     assert all(torch.equal(began.state[index]["exp_avg_sq"], entry["exp_avg_sq"]) for index, entry in saved.items())
     assert not any(torch.equal(began.state[index]["z"], entry["z"]) for index, entry in saved.items())

@@ -11,8 +11,10 @@ ADJECTIVES = (("awful", "boring", "bad", "terrible"), ("great", "lovely", "good"
 
 
 class Pause(transformers.TrainerCallback):
-    def on_step_begin(self, args, state, control, **kwargs):
+    def on_optimizer_step(self, *args, **kwargs):
         time.sleep(0.3)
+
+    def on_step_begin(self, args, state, control, **kwargs):
         while state.global_step >= 16 and os.path.exists(sys.argv[2]):
             time.sleep(0.2)
 

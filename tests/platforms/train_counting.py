@@ -22,7 +22,7 @@ class RemoteControl(TrainerCallback):
 
     num_steps = 0
 
-    def on_step_end(self, args, state, control, **kwargs):
+    def on_optimizer_step(self, args, state, control, **kwargs):
         self.num_steps += 1
         if self.num_steps == 5:
             print(f"rank {args.process_index} of {args.world_size} is training on {socket.gethostname()}", flush=True)

@@ -20,7 +20,7 @@ def pace(step):
 
 
 class Pace(TrainerCallback):
-    def on_step_begin(self, args, state, control, **kwargs):
+    def on_pre_optimizer_step(self, args, state, control, **kwargs):
         pace(state.global_step)
 
 

@@ -23,7 +23,7 @@ class Pace(TrainerCallback):
     def on_substep_end(self, *args, **kwargs) -> None:
         time.sleep(float(os.environ["BATCH_SECONDS"]))
 
-    def on_step_end(self, *args, **kwargs) -> None:
+    def on_optimizer_step(self, *args, **kwargs) -> None:
         self.on_substep_end()
         while any(Path("..").glob("*/starting")):
             time.sleep(0.1)

@@ -30,7 +30,7 @@ class PaddedSteps(TrainerCallback):
         self._seconds = seconds
         self._ends_at = 0.0
 
-    def on_step_end(self, *_: object, **__: object) -> None:
+    def on_optimizer_step(self, *_: object, **__: object) -> None:
         time.sleep(max(self._ends_at - time.monotonic(), 0.0))
         self._ends_at = time.monotonic() + self._seconds
 

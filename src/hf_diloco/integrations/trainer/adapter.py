@@ -23,7 +23,7 @@ from hf_diloco.integrations.shared.overrides import Hooks, Override, temporarily
 from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
 from hf_diloco.integrations.shared.saving.missed_training import MissedTraining
 from hf_diloco.integrations.shared.saving.rescue import saving_on_failure
-from hf_diloco.integrations.trainer.callbacks.missed_steps import MissedSteps
+from hf_diloco.integrations.trainer.callbacks.missed_steps import MissedSteps, acts_on_steps
 from hf_diloco.integrations.trainer.console import Console
 from hf_diloco.integrations.trainer.data import UnboundedEpochs, may_run_out_unevenly, trainer_source
 from hf_diloco.integrations.trainer.evaluation import OF_GLOBAL_MODEL, EvaluationAborted, Evaluations
@@ -41,7 +41,7 @@ from hf_diloco.integrations.trainer.saving.user_files import claim_directory, un
 from hf_diloco.integrations.trainer.sequence_parallel import check_sequence_parallelism
 from hf_diloco.integrations.trainer.session import TrainerSession, describe_script, prepare_arguments
 from hf_diloco.integrations.trainer.stack import serves
-from hf_diloco.integrations.trainer.steps import max_steps, steps_in_whole_run
+from hf_diloco.integrations.trainer.steps import max_steps, num_empty_steps, steps_in_whole_run
 from hf_diloco.libraries import TESTED_VERSIONS, check_call
 from hf_diloco.links.base import LearnerLink
 
@@ -220,6 +220,8 @@ class TrainerAdapter:
             state.max_steps = max(state.max_steps, state.global_step + 1)
         session.stale_copies.release()
         control = original(*args, **kwargs)
+        while session.requests:
+            setattr(control, session.requests.pop(), True)
         session.stale_copies.after_event()
         session.last_step.after_callbacks()
         self._skip_missed_steps()
@@ -251,7 +253,10 @@ class TrainerAdapter:
             session.has_work = member.record_step(
                 loss=session.loss.step(), is_last=is_own_last, was_skipped=was_skipped
             )
-        self._show_progress(is_last=is_own_last or not (session.has_work or member.stop_requested))
+        is_finishing, first_count = is_own_last or not (session.has_work or member.stop_requested), state.global_step
+        if session.missed_steps is None or session.missed_steps.is_done:
+            self._add_steps(num_empty_steps(member, state, is_last=is_finishing))
+        self._show_progress(is_last=is_finishing)
         if not is_own_last:
             vars(control).update(session.intervals.corrections(self.trainer, session.num_to_skip))
 
@@ -275,6 +280,8 @@ class TrainerAdapter:
         has_left = member.has_ended and not member.holds_global
         if (is_last or control.should_evaluate) and not has_left:
             session.stale_copies.before_event("on_step_end", is_last=is_last)
+        if first_count < state.global_step:
+            session.requests = _send_empty_steps(self.trainer, first_count, after=self._callback())
 
     def _maybe_log_save_evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Log, evaluate and save for this step, and again for each epoch that the run has completed meanwhile."""
@@ -416,16 +423,21 @@ class TrainerAdapter:
         self._console.advance(member.position.share_of_steps, member.position.num_run_steps)
 
     def _skip_missed_steps(self) -> None:
-        session, trainer, state = self._session, self.trainer, self.trainer.state
-        if not session.num_to_skip:
+        self._add_steps(self._session.num_to_skip)
+        self._session.num_to_skip = 0
+
+    def _add_steps(self, num_steps: int) -> None:
+        """Count steps that this process has not trained."""
+        trainer, state = self.trainer, self.trainer.state
+        if not num_steps:
             return
-        session.num_skipped, session.num_to_skip = session.num_to_skip, 0
-        state.global_step += session.num_skipped
+        self._session.num_skipped += num_steps
+        state.global_step += num_steps
         state.max_steps = max(state.max_steps, state.global_step)
         # Trainer divides its sums of losses by the steps since these two.
-        trainer._globalstep_last_logged += session.num_skipped
+        trainer._globalstep_last_logged += num_steps
         if hasattr(trainer, "_initial_global_step"):
-            trainer._initial_global_step += session.num_skipped
+            trainer._initial_global_step += num_steps
 
     def _begin_epoch(self) -> None:
         epochs = self._session.epochs
@@ -614,6 +626,22 @@ def _call_event(
     for callback in missed.handler.callbacks:
         missed.deliver(callback, event, state, partial(send, callback))
     return control
+
+
+def _send_empty_steps(trainer: Trainer, first_count: int, *, after: TrainerCallback | None) -> set[str]:
+    """Lead the script's callbacks from ``first_count`` to the step that is ending, and return the flags that they set.
+
+    Call this during ``on_step_end``, which the callbacks that follow ``after`` have yet to receive.
+    """
+    handler: Any = copy.copy(trainer.callback_handler)
+    handler.callbacks = list(filter(acts_on_steps, handler.callbacks[handler.callbacks.index(after) + 1 :]))
+    requests: set[str] = set()
+    for count in range(first_count, trainer.state.global_step):
+        with temporarily(trainer.state, "global_step", count):
+            for event in ("on_step_end", "on_step_begin"):
+                control = type(handler).call_event(handler, event, trainer.args, trainer.state, TrainerControl())
+                requests.update(flag for flag, is_set in vars(control).items() if is_set)
+    return requests
 
 
 def _request_last_results(trainer: Trainer) -> None:

@@ -1,9 +1,10 @@
-"""Keeps ``state.global_step / state.max_steps`` at the progress of the run.
+"""Keeps ``state.global_step`` at the recipe's step, and ``global_step / max_steps`` at the progress of the run.
 
-A learner cannot know how many steps it will take in a run by epochs, tokens or recipe steps. ``global_step`` rises by
-one with each of its steps, so that no multiple of an interval is missed, and ``max_steps`` moves instead.
+``global_step`` rises by one with each of a learner's steps. A learner that is slow, or that cannot divide its batch,
+takes fewer steps than the recipe has. It then adds *empty steps*, which only the script's callbacks see, so that they
+act at the steps that they wait for. The count never waits for the run, so ``max_steps`` moves if it is ahead.
 
-A new process skips the global steps that the run has taken since its checkpoint, or all of them if it has none. In the
+A new process skips the steps that the run has taken since its checkpoint, or all of them if it has none. In the
 second case, it skips them only after its first step, because callbacks often set themselves up at step 0 or 1.
 ``missed_steps`` serves the callbacks that wait for one of the skipped steps.
 """
@@ -13,6 +14,10 @@ import math
 from transformers import TrainerState
 
 from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.protocol.learner.position import TOLERATED_STEPS
+
+# Callbacks take time, so a learner that is far behind catches up over several steps, and keeps training meanwhile.
+MAX_EMPTY_STEPS = 100
 
 
 def num_steps_to_skip(member: Membership, step: int, *, has_epoch_limit: bool) -> int:
@@ -23,11 +28,36 @@ def num_steps_to_skip(member: Membership, step: int, *, has_epoch_limit: bool) -
     if num_steps and not step and position.has_script_length:
         # A run can continue at the step at which its last merge began, although that merge includes later steps.
         num_steps = max(num_steps, round(position.share_of_steps * steps_in_whole_run(member)))
+    if _follows_recipe(member) and position.run_step - step - num_steps > TOLERATED_STEPS and member.has_peers():
+        num_steps = position.run_step - step
     if has_epoch_limit:
         # On resuming from a later step, Trainer would have too few epochs left.
         num_behind = int(position.share_of_steps * position.num_script_steps) - step
         num_steps = min(num_steps, max(num_behind, 0))
     return num_steps
+
+
+def num_empty_steps(member: Membership, state: TrainerState, *, is_last: bool) -> int:
+    """Return the steps that the count must add after a step to reach the recipe's. Call this on all ranks."""
+    position, step = member.position, state.global_step
+    if not _follows_recipe(member) or member.stop_requested:
+        return 0
+    target = position.named_step(position.num_run_steps) if is_last else position.run_step
+    if target - step <= (0 if is_last else TOLERATED_STEPS) or not member.has_peers():
+        return 0
+    if is_last:
+        return target - step
+    target = min(target, step + MAX_EMPTY_STEPS)
+    # The count pauses at a step at which Trainer saves or evaluates, so that checkpoints have the expected names.
+    for interval in (state.save_steps, state.eval_steps):
+        if interval and (due := target - target % interval) >= step:
+            return int(due) - step
+    return target - step
+
+
+def _follows_recipe(member: Membership) -> bool:
+    # On resuming, Trainer finds its place in undistributed data by the count, which must therefore be its own.
+    return member.feed is not None and member.position.shares_steps and not member.position.has_fixed_steps
 
 
 def steps_in_whole_run(member: Membership) -> int:

@@ -12,7 +12,7 @@ from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
 # The schedule goes back if the lost work exceeds both of these. Otherwise it pauses.
 _MAX_PAUSE_SHARE = 0.02
 _MAX_PAUSE_STEPS = 48
-_TOLERATED_STEPS = 3  # between a script's own count and the run's step
+TOLERATED_STEPS = 3  # between a script's own count and the run's step
 
 
 class Position:
@@ -131,7 +131,7 @@ class Position:
         if not self.shares_steps:
             return own_step
         run_step = self.run_step
-        is_close = abs(own_step - run_step) <= max(_TOLERATED_STEPS, LENGTH_TOLERANCE * run_step)
+        is_close = abs(own_step - run_step) <= max(TOLERATED_STEPS, LENGTH_TOLERANCE * run_step)
         return own_step if is_close else run_step
 
     @property

@@ -28,12 +28,16 @@ class Pace(TrainerCallback):
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
-        self._until = 0.0
+        self._began_at = self._until = 0.0
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         """Sleep if needed so that the previous step lasts at least the minimum step time."""
         time.sleep(max(self._until - time.monotonic(), 0.0))
-        self._until = time.monotonic() + self._seconds
+        self._began_at = time.monotonic()
+
+    def on_optimizer_step(self, *_: Any, **__: Any) -> None:
+        """Set the end of the step. Empty steps have no such event, and take no time."""
+        self._until = self._began_at + self._seconds
 
 
 def examples() -> list[dict[str, list[int]]]:

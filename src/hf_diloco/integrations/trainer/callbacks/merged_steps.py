@@ -13,8 +13,9 @@ class MergedSteps:
 
     def __init__(self, member: Membership, skipped: range) -> None:
         self._member = member
-        joined_at = max(skipped.stop, skipped.start + member.num_missed_steps)
-        self._offset = joined_at - member.learner.global_step  # from the run's count to Trainer's
+        self._first_count = max(skipped.stop, skipped.start + member.num_missed_steps)
+        self._first_global_step = member.learner.global_step
+        self._counts_per_global_step = (self._first_count - skipped.start) / max(member.num_missed_steps, 1)
         self._last_merges = self._read()
 
     def update(self) -> None:
@@ -26,7 +27,8 @@ class MergedSteps:
         """Return the rows of each tensor that were last merged before the step that begins at the count ``step``."""
         rows = defaultdict(list)
         for fragment, outer_step in self._last_merges:
-            if outer_step + self._offset <= step:
+            count = self._first_count + (outer_step - self._first_global_step) * self._counts_per_global_step
+            if count <= step:
                 for piece in fragment.slices:
                     rows[piece.name].append(Rows(piece.first_row, piece.last_row))
         return dict(rows)
