@@ -27,6 +27,7 @@ from hf_diloco.core.packing import pack_tensors
 from hf_diloco.data.leases.cursor import DataCursor, SavedRecords
 from hf_diloco.errors import DiLoCoError, LearnerEvictedError, LearnerRefusedError, MessageError, RunLostError
 from hf_diloco.learner.data.client import DataClient
+from hf_diloco.learner.mask_check import MaskCheck
 from hf_diloco.learner.model.snapshots import Snapshot
 from hf_diloco.links.base import LearnerLink, LinkEvent, LinkUp, Received
 from hf_diloco.links.host.loop import DEFAULT_TIMEOUT_SECONDS
@@ -149,6 +150,7 @@ class Exchange:
         self._accelerator = accelerator  # to which updates go
         self._buffers = BufferRecycler(max_spares=1 if accelerator else 2)  # the unpinned results of one `decoded` call
         self._shapes = dict(hello.shapes)
+        self._mask_check = MaskCheck()
         self._notices: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._bytes_sent = self._bytes_received = 0  # payloads
         self._has_news = False  # the state has changed since the last pause
@@ -426,6 +428,7 @@ class Exchange:
             refusal.is_final = message.is_final
             self._fail(refusal)
         elif isinstance(message, ms.UpdateRefused):
+            self._mask_check.check(message)
             logger.log(
                 logging.ERROR if message.start_over else logging.INFO,  # otherwise its steps are sent again
                 "[learner %d] the syncer rejected an update of fragment %d: %s%s",
@@ -513,8 +516,10 @@ class Exchange:
     def _encode(self, cut: PendingUpdate) -> None:
         assert cut.update is not None
         arithmetic = arithmetic_for("learner", len(cut.anchor))
+        live = cut.live.result()
+        self._mask_check.record(cut.update.round, self.fragments[cut.ask.fragment_index], cut.anchor, live)
         try:
-            payload = arithmetic.encode_difference(cut.anchor, cut.live.result(), cut.update.wire_format)
+            payload = arithmetic.encode_difference(cut.anchor, live, cut.update.wire_format)
         except ValueError as error:  # NaN or infinite values: an empty payload, which the syncer refuses and counts
             logger.error("[learner %d] fragment %d: %s", self._learner_id, cut.ask.fragment_index, error)
             payload = _EMPTY

@@ -3,7 +3,7 @@
 import pytest
 import torch
 from safetensors.torch import load_file
-from test_distributed_data import learner, table
+from test_distributed_data import Model, learner, table
 from test_trainer_steps import AfterStep
 from torch.nn.utils.prune import l1_unstructured
 from trainers import DEADLINE_SECONDS, adapter
@@ -156,6 +156,33 @@ def test_pruning_by_reparametrization_is_refused_until_it_precedes_the_training(
     second.train(trainer)
     assert exported(second)["layers.0.weight_mask"].mean() == 0.5
     torch.testing.assert_close(exported(second), dict(trainer.model.state_dict()))
+
+
+def test_large_mask_in_mid_run_is_refused_until_it_is_applied_at_the_last_step(run):
+    def mask(model):
+        for weight in model.parameters():
+            weight.data.view(-1)[::2] = 0
+
+    def mask_after_some_merges(state):
+        merged = [line["fragment_index"] for line in first.lines("round") if line["participants"]]
+        if min(map(merged.count, range(3))) >= 3:  # The syncer knows the usual size of each fragment's updates.
+            mask(trainer.model)
+
+    first, arguments = run(), {"learning_rate": 1e-5, "weight_decay": 0.1, "lr_scheduler_type": "constant"}
+    trainer = learner(first, 0, table(16), max_steps=100_000, **arguments)
+    AfterStep(trainer, mask_after_some_merges)
+    first.thread.start()
+    with pytest.raises(UnsupportedError, match=r"as pruning does.*Prune at the last step"):
+        trainer.train()
+    adapter(trainer).close()
+    first.end()
+    torch.testing.assert_close(first.syncer.model()[0], dict(Model().state_dict()), rtol=0, atol=0.05)
+
+    second = run("second")
+    trainer = learner(second, 0, table(16), max_steps=4, **arguments)
+    at_last_step(trainer, mask)
+    second.train(trainer)
+    assert not exported(second)["layers.0.weight"].view(-1)[::2].any()
 
 
 def test_last_edits_of_a_model_with_changing_buffers_are_saved_exactly(run):
