@@ -73,3 +73,15 @@ def test_loop_can_clip_parts_of_the_model_separately():
         assert accelerator.clip_grad_norm_(iter([weight]), max_norm=1.0) == norm
         assert float(weight.grad) == pytest.approx(2)
     hooks.close()
+
+
+def test_partial_offload_corrects_the_partitions_of_both_optimizers():
+    weights = [torch.zeros(1), torch.zeros(1)]
+    offloaded, kept = (torch.optim.AdamW([weight]) for weight in weights)
+    zero = SimpleNamespace(optimizer=offloaded, backup_optimizer=kept, clip_grad=1.0, _global_grad_norm=10.0)
+    with Hooks() as hooks:
+        GradientClipping(None, zero, SimpleNamespace(schedule=Schedule(num_clipped_together=4)), hooks)
+        for weight, optimizer in zip(weights, (offloaded, kept), strict=True):
+            weight.grad = torch.ones(1)
+            optimizer.step()
+            assert float(weight.grad) == pytest.approx(2)

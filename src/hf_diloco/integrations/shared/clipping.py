@@ -12,6 +12,7 @@ from torch.nn.utils import clip_grads_with_norm_, get_total_norm
 
 from hf_diloco.algorithm.clipping import CombinedClipping
 from hf_diloco.integrations.shared.overrides import Hooks
+from hf_diloco.learner.model.zero import backup_optimizer
 from hf_diloco.learner.optimizer.weight_decay import can_correct_zero_clipping, normalizes_gradients, unwrap_optimizer
 from hf_diloco.learner.rank import Rank
 from hf_diloco.protocol.schedule import Schedule
@@ -40,7 +41,8 @@ class GradientClipping:
             hooks.override(accelerator, "clip_grad_norm_", self._clip)
         if can_correct_zero_clipping(optimizer):
             correction = _ZeroCorrection(optimizer, learner)
-            hooks.enter_context(unwrap_optimizer(optimizer).register_step_pre_hook(correction.before_step))
+            for inner in filter(None, (unwrap_optimizer(optimizer), backup_optimizer(optimizer))):
+                hooks.enter_context(inner.register_step_pre_hook(correction.before_step))
 
     def _clip(
         self, clip: Callable[..., Any], parameters: Tensor | Iterable[Tensor], max_norm: float, norm_type: float = 2

@@ -20,11 +20,18 @@ def is_zero(tensor: Tensor) -> bool:
 
 
 def has_rate_outside_step(optimizer: object) -> bool:
-    """Return whether ZeRO updates some weights with a rate that it has read before ``optimizer.step``.
+    """Return whether ZeRO updates some weights with a rate that it has read before ``optimizer.step``."""
+    return backup_optimizer(optimizer) is not None or steps_during_backward(optimizer)
 
-    A partial offload copies the rate once. SuperOffload and ZenFlow take steps during the backward pass.
-    """
-    return any(getattr(optimizer, name, None) for name in ("backup_optimizer", "superoffload_cpu_optimizer", "zenflow"))
+
+def backup_optimizer(optimizer: object) -> Any:
+    """Return the optimizer of the partitions that a partial offload leaves on the device. It has a copy of the rate."""
+    return getattr(optimizer, "backup_optimizer", None)
+
+
+def steps_during_backward(optimizer: object) -> bool:
+    """Return whether ZeRO uses SuperOffload or ZenFlow, which update weights before the gradient's norm is known."""
+    return any(getattr(optimizer, name, None) for name in ("superoffload_cpu_optimizer", "zenflow"))
 
 
 class ZeroTensor(Stored):

@@ -11,7 +11,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from hf_diloco.learner.model.zero import has_rate_outside_step
+from hf_diloco.learner.model.zero import steps_during_backward
 from hf_diloco.learner.optimizer.joint import JointOptimizer, members_of
 from hf_diloco.learner.optimizer.step_hooks import around_steps
 
@@ -54,11 +54,11 @@ def normalizes_gradients(optimizer: Any) -> bool:
 
 
 def can_correct_zero_clipping(optimizer: Any) -> bool:
-    """Return whether DeepSpeed clips, and passes all its gradients to one optimizer like Adam."""
-    if not 0 < getattr(optimizer, "clip_grad", 0) < math.inf or has_rate_outside_step(optimizer):
+    """Return whether DeepSpeed clips, and passes all its gradients to optimizers like Adam."""
+    if not 0 < getattr(optimizer, "clip_grad", 0) < math.inf or steps_during_backward(optimizer):
         return False
     inner = unwrap_optimizer(optimizer)
-    # DeepSpeed has replaced the gradients of Muon with its updates by then.
+    # DeepSpeed clips Muon's orthogonalized updates instead of its gradients. Their norm does not depend on the batch.
     return inner is not optimizer and normalizes_gradients(inner) and not uses_muon(inner)
 
 
