@@ -7,6 +7,7 @@ import pytest
 from test_trainer_details import METRICS
 from trainers import Run
 
+from hf_diloco.integrations.shared.setup import learner_id
 from hf_diloco.integrations.shared.tracker_runs import prepare_trackers, rename_started_run
 
 pytestmark = pytest.mark.long
@@ -53,6 +54,16 @@ def test_learner_may_resume_a_fixed_id_that_only_plain_training_has_used(wandb):
     prepare_trackers()
     wandb.init(id="fixed", resume="must")
     init.assert_called_once_with(id="fixed-learner-3", resume="allow")
+
+
+@pytest.mark.parametrize("fixed_id", ["fixed", None])
+def test_learner_without_an_id_asks_for_one_only_if_its_run_has_a_fixed_id(wandb, monkeypatch, fixed_id):
+    monkeypatch.setattr(learner_id, "current_learner_id", ask := Mock(return_value=5))
+    wandb.init = init = Mock()
+    prepare_trackers()
+    wandb.init(id=fixed_id)
+    init.assert_called_once_with(id=fixed_id and "fixed-learner-5")
+    assert ask.called == bool(fixed_id)
 
 
 def test_fixed_id_that_precedes_the_learner_is_reported(wandb, caplog):
