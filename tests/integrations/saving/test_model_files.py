@@ -13,11 +13,11 @@ import transformers
 from huggingface_hub import ModelCard, PyTorchModelHubMixin
 from safetensors.torch import load_file, save_file
 from torch.utils.data import DataLoader
-from trainers import make_model
+from trainers import DEADLINE_SECONDS, adapter, make_model
 from transformers import AutoTokenizer, BertConfig, BertTokenizer, DataCollatorWithPadding, TrainerCallback
 
 from hf_diloco.data.tokens import TokenCounter
-from hf_diloco.errors import UnsupportedError
+from hf_diloco.errors import IncompleteResultError, UnsupportedError
 from hf_diloco.integrations.shared.saving.model_files import model_files
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.syncer.export.model_directory import export_model
@@ -93,6 +93,26 @@ def test_learner_fails_if_the_export_lacks_its_configuration(run, monkeypatch, t
     labels = transformers.AutoConfig.from_pretrained(run.directory.model).id2label
     assert (labels != trainer.model.config.id2label) == is_lost_at_the_end
     assert failures == ([78] if is_lost_at_the_end else [])
+
+
+@pytest.mark.fast
+def test_learner_without_a_guard_saves_an_unsent_configuration_and_raises(run, monkeypatch, tmp_path):
+    class LosesDirectory(RenamesLabels):
+        def on_step_begin(self, args, state, control, **kwargs):
+            monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "deleted"))
+            super().on_step_begin(args, state, control, **kwargs)
+
+    run = run(expected_learners=1)
+    trainer = run.trainer(0, LosesDirectory())
+    run.thread.start()
+    with pytest.raises(IncompleteResultError, match="Use the configuration that this learner saves"):
+        trainer.train()
+    adapter(trainer).close()
+    run.thread.join(DEADLINE_SECONDS)
+    checkpoint = Path(trainer.args.output_dir, "checkpoint-6")
+    assert transformers.AutoConfig.from_pretrained(checkpoint).id2label == trainer.model.config.id2label
+    exported, saved = (load_file(path / "model.safetensors") for path in (run.directory.model, checkpoint))
+    torch.testing.assert_close(exported, saved)
 
 
 class FailsOnFirstBatch(TrainerCallback):
@@ -251,6 +271,14 @@ def test_sentence_module_whose_file_is_no_state_dict_is_refused_until_it_saves_o
     model = sentence_model_with_head(save_with_other_files)
     out = export(model, tmp_path / "out")
     torch.testing.assert_close(load_file(f"{out}/1_Head/model.safetensors"), model[1].state_dict())
+
+
+@pytest.mark.long
+def test_check_of_a_sound_sentence_module_costs_one_more_save():
+    saves = []
+    model = sentence_model_with_head(lambda head, directory: saves.append(head.save_torch_weights(str(directory))))
+    model_files(ModelParameters(model))
+    assert len(saves) == 2
 
 
 @pytest.mark.fast

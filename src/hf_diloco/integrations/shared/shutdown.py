@@ -8,7 +8,7 @@ from functools import partial
 from typing import NoReturn
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.errors import DiLoCoError, DiLoCoWarning
+from hf_diloco.errors import DiLoCoError, DiLoCoWarning, IncompleteResultError
 from hf_diloco.integrations.shared.data_session import DataSession
 from hf_diloco.integrations.shared.overrides import temporarily
 from hf_diloco.integrations.shared.saving.model_files import ConfigFiles
@@ -102,7 +102,16 @@ class Shutdown:
         if self.holds_global:
             has_ended(self._plugin.syncer)
             lifecycle.report(lifecycle.EventKind.RUN_FINISHED)
-            self._files.report_unsent()
+            self._report_unsent_files()
+
+    def _report_unsent_files(self) -> None:
+        """Fail if the syncer may lack the final configuration. A guard lets the script save its results first."""
+        problem = self._files.unsent_problem
+        if problem and lifecycle.is_guarded():
+            lifecycle.report_incomplete(problem, IncompleteResultError.exit_code)
+        if self._ranks.any(bool(problem) and not lifecycle.is_guarded()):
+            self._learner.has_failed = True  # so that it saves a checkpoint
+            raise IncompleteResultError(problem or "Rank 0 could not send the model's configuration to the syncer.")
 
     def keep_global(self, best: str | None = None) -> None:
         """Restore the final global parameters and warn if they were modified. Skipped if any rank sets ``best``."""

@@ -32,8 +32,6 @@ from hf_diloco.integrations.shared.saving.sentence_model import (
 )
 from hf_diloco.learner.model.adapters import adapter_file_names, adapter_name, injected_adapter
 from hf_diloco.learner.model.parameters import ModelParameters
-from hf_diloco.processes import lifecycle
-from hf_diloco.processes.target import NOT_ATTACHABLE
 from hf_diloco.storage.base_model.files import config_origin
 
 logger = logging.getLogger(__name__)
@@ -46,10 +44,11 @@ def model_files(parameters: ModelParameters, processing_class: Any = None) -> di
 
     A tokenizer or processor that ``processing_class`` lacks is looked up in the variables of the calling script.
     """
-    if is_sentence_model(parameters.model):
-        check_custom_modules(parameters.model, lambda: _collect(parameters, []))
-    # Sentence Transformers saves its own tokenizers; diffusers keeps a pipeline's tokenizer in a separate directory.
-    if is_sentence_model(parameters.model) or is_diffusers_model(parameters.model):
+    if is_sentence_model(parameters.model):  # It saves its own tokenizers.
+        files = _collect(parameters, [])
+        check_custom_modules(parameters.model, files, lambda: _collect(parameters, []))
+        return files
+    if is_diffusers_model(parameters.model):  # A pipeline's tokenizer is in a separate directory.
         return _collect(parameters, [])
     return _collect(parameters, find_preprocessors(parameters.model, processing_class))
 
@@ -96,14 +95,15 @@ class ConfigFiles:
             self._sent.update(changed)
             self._send(changed)
 
-    def report_unsent(self) -> None:
-        """Make the learner fail when its script ends, if a disk has kept the final configuration from the syncer."""
-        if self._disk_error:
-            problem = (
-                "RUN_DIR/model may have an outdated configuration, because the temporary directory has failed: "
-                f"{self._disk_error}. Use the model that the script saves."
-            )
-            lifecycle.report_incomplete(problem, NOT_ATTACHABLE)
+    @property
+    def unsent_problem(self) -> str:
+        """The error for the user if a disk has kept the latest configuration from the syncer, or an empty string."""
+        if not self._disk_error:
+            return ""
+        return (
+            "RUN_DIR/model may have an outdated configuration, because the temporary directory has failed: "
+            f"{self._disk_error}. Use the configuration that this learner saves, and set TMPDIR to a disk with room."
+        )
 
 
 def _collect(parameters: ModelParameters, preprocessors: Sequence[Any]) -> dict[str, bytes]:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -76,27 +76,30 @@ def save_without_weights(model: Any, root: Path, save_config: Callable[[Any, Pat
     return tuple(parts)
 
 
-def check_custom_modules(model: nn.Module, collect: Callable[[], Mapping[str, bytes]]) -> None:
-    """Raise ``UnsupportedError`` if a file that ``collect`` returns depends on a custom module's trained weights.
+def check_custom_modules(
+    model: nn.Module, files: Mapping[str, bytes], collect: Callable[[], Mapping[str, bytes]]
+) -> None:
+    """Raise ``UnsupportedError`` if one of the ``files`` from ``collect`` depends on a custom module's trained weights.
 
     The syncer writes only state dicts, and copies all other files as they are. This changes the weights for a moment,
     so call it before joining the run.
     """
+    notes = ModelNotes.of(files)
+    pretrained = tuple(part.prefix for part in notes.parts if part.is_pretrained)  # too large to copy
+    repeated = cache(collect)
     for prefix, module in model.named_modules():
         if not hasattr(type(module), "save") or type(module).__module__.startswith("sentence_transformers."):
             continue
-        files, repeated = collect(), collect()
-        notes = ModelNotes.of(files)
-        pretrained = tuple(part.prefix for part in notes.parts if part.is_pretrained)  # too large to copy
         with ExitStack() as stack:
             for name, weight in module.named_parameters(prefix):
                 is_pretrained = name.replace("_orig_mod.", "").startswith(pretrained)
                 if weight.requires_grad and is_plain(weight) and not is_pretrained:
                     stack.enter_context(temporarily(weight, "data", weight.data + 1))
             changed = collect()
+        differing = [name for name in files if files[name] != changed.get(name)]
         # A file that differs anyway, for example by a timestamp, is judged by its name.
-        names = [name for name in files if files[name] == repeated.get(name) or name.endswith(WEIGHT_ENDINGS)]
-        if stale := [notes.paths.get(name, name) for name in names if files[name] != changed.get(name)]:
+        names = [name for name in differing if name.endswith(WEIGHT_ENDINGS) or files[name] == repeated().get(name)]
+        if stale := [notes.paths.get(name, name) for name in names]:
             raise UnsupportedError(
                 f"The module {type(module).__name__} saves its weights in {stale[0]}, which is not its state dict, so "
                 "RUN_DIR/model would lack their training. In its `save` method, call "
