@@ -125,6 +125,8 @@ def reset_learner_setup() -> Iterator[None]:
         variables._warn_once.cache_clear()
     if learner_id := sys.modules.get("hf_diloco.integrations.shared.setup.learner_id"):
         learner_id._assigned.clear()
+    if missed_training := sys.modules.get("hf_diloco.integrations.shared.saving.missed_training"):
+        missed_training.stop_checking_copies()
 
 
 @pytest.fixture

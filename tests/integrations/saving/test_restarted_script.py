@@ -8,7 +8,7 @@ import pytest
 import torch
 from huggingface_hub import HfApi, ModelCard
 from safetensors.torch import load_file
-from trainers import adapter, make_trainer
+from trainers import adapter, make_model, make_trainer
 from transformers import TrainerCallback
 
 from hf_diloco.errors import UnsupportedError
@@ -153,6 +153,42 @@ def test_average_is_saved_after_a_restart_only_if_it_has_the_missed_steps(run, t
         push(str(tmp_path / "pushed"))
         torch.testing.assert_close(load_file(Path(uploads.pop(), "model.safetensors")), weights)
     assert not uploads
+
+
+def test_copy_is_refused_after_a_restart_only_if_it_mixes_initial_weights_with_new_steps(run, tmp_path):
+    def mixed(first, second):
+        return {name: value.lerp(second[name], 0.5) for name, value in first.items()}
+
+    def save_copy(weights, path):
+        (copy := make_model()).load_state_dict(weights)
+        copy.save_pretrained(path)
+
+    def save_in_checkpoint(weights, path):
+        torch.save({"model": final, "ema": {"shadow_params": list(weights.values())}}, path)
+
+    def save_in_bf16(weights, path):
+        torch.save({name: value.bfloat16() for name, value in weights.items()}, path)
+
+    first, earlier = run(), Averages()
+    first.train(first.trainer(0, earlier, max_steps=12, learning_rate=0.01))
+    second = run(may_extend=True)
+    trainer = second.trainer(0, late := Averages(), start := AtStart(), max_steps=20, learning_rate=0.01)
+    initial = copy_of(trainer.model.state_dict())
+    trainer.add_callback(early := Averages(copy_of(initial)))
+    second.thread.start()
+    trainer.train()
+    final = copy_of(trainer.model.state_dict())
+    difference = {name: value - initial[name] for name, value in final.items()}
+    teacher = make_model(seed=7).state_dict()
+    sound = initial, start.weights, earlier.weights, late.weights, final, mixed(initial, final), difference, teacher
+    for save in (torch.save, save_copy, save_in_checkpoint, save_in_bf16):
+        path = tmp_path / save.__name__
+        with pytest.raises(UnsupportedError, match="create it after the first training step"):
+            save(early.weights, path)
+        assert not path.exists()
+        for weights in sound:
+            save(weights, path)
+    save_copy(initial, Path(trainer.args.output_dir, "reference"))
 
 
 def test_search_is_refused_and_a_single_trial_trains(run, monkeypatch):

@@ -20,7 +20,7 @@ from transformers import FeatureExtractionMixin, PreTrainedModel, PreTrainedToke
 from transformers.image_processing_base import ImageProcessingMixin
 
 from hf_diloco.integrations.shared.overrides import Override
-from hf_diloco.integrations.shared.saving.missed_training import Weights
+from hf_diloco.integrations.shared.saving.missed_training import Weights, check_copies
 from hf_diloco.integrations.shared.saving.results import Result, staged
 from hf_diloco.processes import lifecycle
 
@@ -156,6 +156,7 @@ def _save_pretrained(original: Any, *args: Any, **kwargs: Any) -> Any:
     if args:
         saver = original.__self__
         weights = kwargs.get("state_dict") or (saver if isinstance(saver, nn.Module) else {})
+        check_copies(weights)
         for guard in reversed(list(_guards)):
             if guard._owns(args[0]) or guard._covers(saver):
                 if kwargs.get("push_to_hub"):  # This cannot be staged: the repository is named after the directory.
