@@ -17,6 +17,7 @@ from hf_diloco import DiLoCo, last_checkpoint
 from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.integrations.shared.saving.weight_edits import keeps_order, keeps_singular_vectors
 from hf_diloco.learner.model.stash import Backup
+from hf_diloco.learner.reporting_link import ReportingLink
 
 pytestmark = pytest.mark.fast
 
@@ -198,16 +199,36 @@ def test_copy_is_undone_if_its_evaluation_is_preempted(run, caplog):
     assert WARNING in caplog.text
 
 
-def test_copy_that_is_swapped_back_is_evaluated_without_a_warning(run, caplog):
+def test_copy_that_is_swapped_back_is_evaluated_except_at_the_last_step(run, caplog):
     run, trainer = late_learner(run, eval_strategy="steps", eval_steps=3)
     swaps = SwapsInInitialWeights(trainer)
     swaps.on_evaluate = swaps.on_step_begin
     evaluated = []
     swaps.on_prediction_step = lambda *args, **kwargs: evaluated.append(trainer.model.layers[2].bias.tolist())
     run.train(trainer)
-    assert evaluated == [Model().layers[2].bias.tolist()] * 3
+    assert evaluated == [Model().layers[2].bias.tolist()] * 2 + [exported(run)["layers.2.bias"].tolist()]
     torch.testing.assert_close(exported(run), dict(trainer.model.state_dict()), rtol=0, atol=0)
-    assert WARNING not in caplog.text
+    assert caplog.text.count(WARNING) == 1
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_score_of_a_copy_is_neither_reported_nor_selected(run, monkeypatch, stops):
+    intervals = {"eval_strategy": "steps", "eval_steps": 7, "save_strategy": "steps", "save_steps": 7}
+    run, trainer = late_learner(run, metric_for_best_model="distance", greater_is_better=False, **intervals)
+    swaps, reports, report = SwapsInInitialWeights(trainer), [], ReportingLink.report
+    monkeypatch.setattr(ReportingLink, "report", lambda link, message: reports.append(message) or report(link, message))
+    initial = Model().layers[2].bias.detach()
+
+    def score(args, state, control, metrics, **kwargs):
+        metrics["eval_distance"] = float(trainer.model.layers[2].bias.detach().dist(initial))
+        control.should_training_stop |= stops
+
+    swaps.on_evaluate = score
+    run.train(trainer)
+    scores = {one.value for message in reports for one in (message.latest, message.best) if one is not None}
+    of_final_model = float(exported(run)["layers.2.bias"].dist(initial))
+    assert scores == (set() if stops else {of_final_model})
+    assert trainer.state.best_metric == (None if stops else of_final_model)
 
 
 def test_copy_at_the_end_of_training_changes_only_the_model_of_the_script(run):

@@ -294,10 +294,13 @@ class TrainerAdapter:
         while is_due:
             if member.stop_requested and member.has_ended:  # the learner is about to exit
                 self.trainer.control.should_evaluate = False
+            is_stale = False
             if self.trainer.control.should_evaluate:  # The score must not be taken for that of the unedited model.
+                is_last = self.trainer.control.should_training_stop
+                is_stale = self._session.stale_copies.before_evaluation(is_last=is_last)
                 self._session.last_step.after_callbacks()
             try:
-                self._evaluations.log_save_evaluate(member, call)
+                self._evaluations.log_save_evaluate(member, call, is_stale=is_stale)
             except EvaluationAborted:
                 self._exit_preempted()
             is_due = self._end_epoch()

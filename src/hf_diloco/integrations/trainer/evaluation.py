@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from transformers import EarlyStoppingCallback, Trainer, TrainerState, TrainingArguments
 from transformers.trainer_utils import IntervalStrategy
@@ -143,9 +144,17 @@ class Evaluations:
             metric = read_state(Path(state.best_model_checkpoint)).get("best_metric")
         return _score(self._trainer.args, metric) if metric is not None else None
 
-    def log_save_evaluate(self, member: Membership, original: Callable[[], Any]) -> None:
-        """Call ``_maybe_log_save_evaluate``, swapping in the global parameters if Trainer selects a best model."""
+    def log_save_evaluate(self, member: Membership, original: Callable[[], Any], *, is_stale: bool = False) -> None:
+        """Call ``_maybe_log_save_evaluate``, swapping in the global parameters if Trainer selects a best model.
+
+        ``is_stale`` says that the model holds a callback's copy which lacks the steps before a restart.
+        """
         trainer = self._trainer
+        if is_stale and not (keeps_best(trainer.args) and member.has_peers()):
+            with patch.object(trainer, "_determine_best_metric", return_value=False), _without_early_stopping(trainer):
+                original()
+            member.catch_up()
+            return
         evaluates, best = trainer.control.should_evaluate, self._best.score
         on_metrics = partial(self._record, member, trainer.control.should_training_stop) if evaluates else None
         with temporarily(self, "_on_metrics", on_metrics):

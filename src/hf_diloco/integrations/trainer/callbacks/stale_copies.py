@@ -1,7 +1,8 @@
 """Keeps a callback's copy of the weights out of the run's model, if its process has joined mid-run.
 
 Such a copy, for example a moving average, has not followed the earlier steps, and may still be near the initial
-weights. A callback may swap it in for an evaluation. It is undone if it lasts until the last checkpoint or upload.
+weights. A callback may swap it in for an evaluation, whose score then does not count. The copy is undone if it lasts
+until the last evaluation, checkpoint or upload.
 
 Edits such as pruning are kept (see ``weight_edits``). Any other change, such as noise, is undone too, unless it spares
 some rows of each tensor, as a callback does that protects the embeddings of the old vocabulary.
@@ -68,6 +69,12 @@ class StaleCopies:
             self._harmless_events.add(event)
             self.release()
 
+    def before_evaluation(self, *, is_last: bool) -> bool:
+        """Undo a copy before the last evaluation, and return whether an earlier evaluation will measure one."""
+        if is_last:
+            self.restore()
+        return self._has_backup and not is_last
+
     def undo(self) -> None:
         """Call :meth:`restore`, and then :meth:`release`."""
         self.restore()
@@ -80,8 +87,7 @@ class StaleCopies:
             if is_first_rank():
                 logger.warning(
                     "%s A callback has replaced the weights, for example by their moving average. This process joined "
-                    "at step %d, so the new weights may lack most of the training. The change is undone, but the last "
-                    "evaluation may have measured it.",
+                    "at step %d, so the new weights may lack most of the training. The change is undone.",
                     self._member,
                     self._joined_at,
                 )
