@@ -18,6 +18,7 @@ CHANGES = {
     "random 90 %": (lambda weight: weight * (torch.rand(weight.shape) < 0.1), True),
     "one row": (lambda weight: torch.cat([weight[:1] * 0, weight[1:]]), True),
     "mask that is smaller than the training": (lambda weight: weight * (weight.abs() > 0.03), False),
+    "a few weights": (lambda weight: weight * (weight.abs() < 2.6), False),
     "collapse": (lambda weight: weight * 0.01, False),
     "small noise": (lambda weight: weight + 0.7 * torch.randn(weight.shape), False),
     "large noise": (lambda weight: weight + 10 * torch.randn(weight.shape), False),

@@ -4,6 +4,7 @@ Such an update is as large as the pruned weights. A reset would undo the mask, o
 applying it. A merge would treat the mask as a gradient, and so overshoot it and spread it to the other weights.
 """
 
+import torch
 from torch import Tensor
 
 from hf_diloco.core.fragments import Fragment
@@ -15,6 +16,7 @@ _NUM_SAMPLES = 4096
 _SMALL_PART = 0.25  # of a weight. Training moves it by less, also away from zero after a mask.
 _MIN_MASKED_SHARE = 0.5  # of an update's squared norm. Noise of any size has at most about 0.2.
 _MIN_KEPT_SHARE = 0.05  # of a tensor's squared norm
+_MIN_MASKED_VALUES = 32  # of a tensor, because a few may reach zero by chance
 
 
 class MaskCheck:
@@ -30,7 +32,7 @@ class MaskCheck:
         is_masked = after.abs() < _SMALL_PART * before.abs()
         if squares[is_masked].sum() > _MIN_MASKED_SHARE * squares.sum():
             sizes = [piece.num_parameters for piece in fragment.slices]
-            if any(map(_is_pruned, anchor.split(sizes), live.split(sizes), strict=True)):
+            if any(map(_is_pruned, torch.split(anchor, sizes), torch.split(live, sizes), strict=True)):
                 self._masked_rounds[fragment.index] = round_id
 
     def check(self, refusal: ms.UpdateRefused) -> None:
@@ -48,8 +50,9 @@ def _is_pruned(anchor: Tensor, live: Tensor) -> bool:
     """Return whether a tensor has lost some weights and kept others. One that collapses as a whole has a fault."""
     before, after = _sample(anchor), _sample(live)
     squares, limit = before.square(), _SMALL_PART * before.abs()
-    masked, kept = squares[after.abs() < limit].sum(), squares[(after - before).abs() < limit].sum()
-    return bool(masked > _MIN_MASKED_SHARE * (after - before).square().sum() and kept > _MIN_KEPT_SHARE * squares.sum())
+    masked, kept = squares[after.abs() < limit], squares[(after - before).abs() < limit]
+    is_mostly_mask = masked.sum() > _MIN_MASKED_SHARE * (after - before).square().sum()
+    return len(masked) >= _MIN_MASKED_VALUES and bool(is_mostly_mask and kept.sum() > _MIN_KEPT_SHARE * squares.sum())
 
 
 def _sample(values: Tensor) -> Tensor:
