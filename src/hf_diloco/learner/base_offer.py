@@ -8,8 +8,8 @@ from torch import Tensor, nn
 
 from hf_diloco.algorithm.codec import as_exact_bf16
 from hf_diloco.core.fragments import Fragment
+from hf_diloco.learner.model.adapters import residual_names
 from hf_diloco.learner.model.parameters import ModelParameters
-from hf_diloco.learner.model.residuals import residual_names
 from hf_diloco.protocol import messages as ms
 from hf_diloco.storage.base_model.files import BaseMatcher, base_files, base_names
 

@@ -106,7 +106,8 @@ class Identity:
         self._command = hashlib.sha256(ascii(list(command)).encode()).digest()
         self._devices = _devices_in({**os.environ, **(variables or {})})
         evicted = {learner_id for learner_id, _ in status.evictions} if status else set()
-        self._slot, self._file = _lock_first(self._candidates(state_dir, run_id, evicted))
+        slots = self._candidates(state_dir, run_id, evicted)
+        self._slot, self._file = next((slot, file) for slot in slots if (file := slot.lock()))
         self._file.seek(0)
         self.name = self._file.read() or self._write_new_name()
         # A full disk must not prevent a restart.
@@ -217,13 +218,6 @@ def default_state_dir(run_id: str, secret: str) -> Path:
     with contextlib.suppress(OSError):
         by_token.rename(path)
     return path
-
-
-def _lock_first(slots: Iterator[_Slot]) -> tuple[_Slot, TextIO]:
-    while True:
-        slot = next(slots)
-        if file := slot.lock():
-            return slot, file
 
 
 def _devices_in(environment: Mapping[str, str]) -> bytes:

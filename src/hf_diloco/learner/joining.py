@@ -19,7 +19,6 @@ from hf_diloco.learner.base_offer import explain_missing_files, make_offer
 from hf_diloco.learner.exchange import Exchange, as_payload
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.learner.origin import Origin
-from hf_diloco.learner.rank import never
 from hf_diloco.learner.ranks.agreement import Ranks
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.address_file import published_address
@@ -209,8 +208,8 @@ def supply(
     files: Mapping[str, bytes],
     global_step: int,
     origin: Origin,
-    ranks: Ranks | None = None,
-    interrupted: Callable[[], bool] = never,
+    ranks: Ranks,
+    interrupted: Callable[[], bool],
 ) -> None:
     """Answer the syncer's request for the parameters, buffers and config files that initialize the run."""
     request = exchange.state.values_request
@@ -244,12 +243,11 @@ def supply(
 
 
 def _read_fragments(
-    fragments: Iterable[Fragment], parameters: ModelParameters, ranks: Ranks | None
+    fragments: Iterable[Fragment], parameters: ModelParameters, ranks: Ranks
 ) -> Iterator[tuple[Fragment, Tensor]]:
     for fragment in fragments:
         yield fragment, parameters.read(fragment).result()
-        if ranks is not None:
-            ranks.barrier()  # otherwise the other ranks would copy all their rows, and could time out
+        ranks.barrier()  # otherwise the other ranks would copy all their rows, and could time out
 
 
 def fragment_upload(
@@ -308,10 +306,9 @@ def rpc_link(plugin: DiLoCoPlugin, incarnation: str) -> LearnerLink:
     from hf_diloco.links.learner_end import NetworkLearnerLink
 
     assert plugin.learner_id is not None
-    transport = plugin.transport
     token = plugin.read_token()
     learner_id = plugin.learner_id
-    link = partial(NetworkLearnerLink, learner_id=learner_id, incarnation=incarnation, transport=transport)
+    link = partial(NetworkLearnerLink, learner_id=learner_id, incarnation=incarnation, transport=plugin.transport)
     coordinator = link(*plugin.address, token, locate=published_address)
 
     def connect(shard: ms.ShardEndpoint) -> LearnerLink:

@@ -1,4 +1,4 @@
-"""Find the tensors of a PEFT adapter and their names in the saved file."""
+"""Find the tensors that a PEFT adapter adds or changes, and their names in the saved file."""
 
 import itertools
 import math
@@ -12,6 +12,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from hf_diloco.errors import UnsupportedError
 
 _MAX_HEAD_PARAMETERS = 1 << 24  # in total, because the first learner uploads them
+_INITIALIZATIONS = ("pissa", "olora", "corda", "astra", "loftq", "lora_ga")  # prefixes of `init_lora_weights`
 
 
 def adapter_name(model: nn.Module) -> str | None:
@@ -98,6 +99,24 @@ def inactive_adapter_names(model: Any) -> list[str]:
     """Return the names of the parameters of a PEFT model's other adapters, such as the reference that TRL adds."""
     inactive = model.peft_config.keys() - {injected_adapter(model) or adapter_name(model)}
     return [name for name, _ in model.named_parameters() if inactive.intersection(name.split("."))]
+
+
+def changes_base(config: Any) -> bool:
+    """Return whether the initialization in a PEFT configuration subtracts the adapter from the base weights."""
+    return str(getattr(config, "init_lora_weights", "")).lower().startswith(_INITIALIZATIONS)
+
+
+def residual_names(model: Any) -> list[str]:
+    """Return the names of a PEFT model's base weights from which the initial adapter was subtracted.
+
+    They depend on the machine's rounding and on its random numbers, and fit only the adapter that was computed with
+    them. All learners therefore take them from the first one, like the ranks of DDP. Quantized weights cannot be
+    replaced without their scales, and are left out.
+    """
+    if not any(map(changes_base, getattr(model, "peft_config", {}).values())):
+        return []
+    weights = {name: one for name, one in model.named_parameters() if name.endswith(".base_layer.weight")}
+    return [name for name, one in weights.items() if one.is_floating_point() and not hasattr(one, "quant_state")]
 
 
 def _file_names(model: nn.Module, adapter: str) -> dict[str, str]:

@@ -24,13 +24,13 @@ from hf_diloco.learner.model.adapters import (
     adapter_parameter_names,
     head_names,
     inactive_adapter_names,
+    residual_names,
 )
 from hf_diloco.learner.model.copies import CopiedTensor, Copies
 from hf_diloco.learner.model.gathering import Gathering
 from hf_diloco.learner.model.module_walk import ModuleWalk
 from hf_diloco.learner.model.parallelism import check_parallelism, repeats_batch, splits_sequences
 from hf_diloco.learner.model.regions import Region
-from hf_diloco.learner.model.residuals import residual_names
 from hf_diloco.learner.model.snapshots import Snapshot, Snapshots
 from hf_diloco.learner.model.stored import (
     LOW_PRECISION,
@@ -226,8 +226,7 @@ class ModelParameters:
 
     def copies(self) -> list[Tensor]:
         """Return the local shards of all weight copies in the optimizer state."""
-        copies = [copy.detach() for stored in self._trainable.values() for copy in stored.copies]
-        return [copy.to_local() if isinstance(copy, DTensor) else copy for copy in copies]
+        return [local_shard(copy.detach()) for stored in self._trainable.values() for copy in stored.copies]
 
     def held_spans(self, fragment: Fragment) -> list[tuple[int, int]]:
         """Return the ``(start, end)`` offsets, within the flattened fragment, of the rows stored on this rank.

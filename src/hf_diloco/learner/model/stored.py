@@ -77,7 +77,7 @@ class Stored(ABC):
 
     def load(self, whole: Tensor) -> None:
         """Load the local shard of a frozen tensor or buffer from the full tensor."""
-        for rows in self.held_rows(*all_rows(self.shape)):
+        for rows in self.held_rows(0, self.shape[0] if self.shape else 1):
             self.rows(rows).copy_(self.held.select(rows_of(whole, rows)))
 
     def holds(self, whole: Tensor) -> bool:
@@ -228,8 +228,3 @@ def checksum(tensor: Any) -> int:
 def rows_of(tensor: Tensor, rows: Rows) -> Tensor:
     """Return a view of the given rows of a tensor."""
     return tensor[rows.first : rows.last] if tensor.dim() else tensor
-
-
-def all_rows(shape: tuple[int, ...]) -> Rows:
-    """Return the row range covering a tensor of the given shape."""
-    return Rows(0, shape[0] if shape else 1)

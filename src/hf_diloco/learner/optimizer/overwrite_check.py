@@ -4,10 +4,10 @@ from collections.abc import Mapping
 
 import torch
 from torch import Tensor
-from torch.distributed.tensor import DTensor
 
 from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import Fragment
+from hf_diloco.learner.model.stored import local_shard
 from hf_diloco.learner.model.zero import is_zero
 
 LEAST_SYNC_EVERY = 4  # the smallest H at which this is detectable
@@ -77,7 +77,7 @@ def _sample(tensor: Tensor) -> Tensor | None:
     """Return a strided sample of the local tensor, or None if the tensor is too small or cannot be accessed."""
     if is_zero(tensor):  # DeepSpeed's copies are known and updated
         return None
-    held = (tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach()
+    held = local_shard(tensor).detach()
     if not held.is_contiguous() or held.numel() < _MIN_SAMPLE:
         return None
     return held.view(-1)[:: -(-held.numel() // _MAX_SAMPLE)]

@@ -89,9 +89,8 @@ def parts_of(optimizer: Any) -> list[Any]:
 
 
 def _is_muon(optimizer: Any) -> bool:
-    return (
-        "muon" in type(unwrap_optimizer(optimizer)).__name__.lower()
-    )  # its implementations share no base class or option
+    # Its implementations share no base class or option.
+    return "muon" in type(unwrap_optimizer(optimizer)).__name__.lower()
 
 
 def is_muon_group(group: dict[str, Any]) -> bool:
@@ -102,9 +101,8 @@ def is_muon_group(group: dict[str, Any]) -> bool:
 def _decoupled_groups(optimizer: Any) -> list[dict[str, Any]]:
     """Return the groups to scale. SGD does not normalize the gradient, and an L2 penalty is normalized with it."""
     is_muon = _is_muon(optimizer)
-    is_adamw = getattr(
-        unwrap_optimizer(optimizer), "adam_w_mode", True
-    )  # DeepSpeed keeps this option outside the groups
+    # DeepSpeed keeps this option outside the groups.
+    is_adamw = getattr(unwrap_optimizer(optimizer), "adam_w_mode", True)
 
     def is_decoupled(group: dict[str, Any]) -> bool:
         return bool(is_muon_group(group) or (is_adamw if "betas" in group else is_muon))

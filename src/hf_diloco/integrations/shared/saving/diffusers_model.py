@@ -9,8 +9,7 @@ from typing import Any
 from torch import nn
 
 from hf_diloco.core.model_notes import ModelPart
-from hf_diloco.learner.model.adapters import adapter_file_names, injected_adapter
-from hf_diloco.learner.model.residuals import changes_base
+from hf_diloco.learner.model.adapters import adapter_file_names, changes_base, injected_adapter
 
 # Pipelines select the tensors of a component by these prefixes.
 _PREFIXES = {"diffusers.models.unets.": "unet.", "diffusers.models.transformers.": "transformer."}
