@@ -159,7 +159,7 @@ def test_early_stopping_does_not_trigger_without_new_merges(tmp_path, scripted):
 
 def test_checkpoints_of_an_outage_hold_the_local_steps_and_the_best_one_the_global_model(tmp_path, scripted):
     @contextlib.contextmanager
-    def published(learner):
+    def published(learner, trained=None):
         local = head.clone()
         head.zero_()
         yield

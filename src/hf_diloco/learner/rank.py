@@ -162,8 +162,13 @@ class Rank:
         return was_set
 
     @contextmanager
-    def published(self) -> Iterator[None]:
-        """Temporarily load the most recently received global parameters into the model."""
+    def published(self, trained: dict[str, int] | None = None) -> Iterator[None]:
+        """Temporarily load the most recently received global parameters into the model.
+
+        Args:
+            trained: The checksums of the weights after the last step. A script may have swapped in other weights since
+                then, such as their moving average. If it puts the trained ones back inside the block, they stay.
+        """
         toggle = {name: getattr(self._optimizer, name, lambda: None) for name in ("eval", "train")}
         toggle["eval"]()  # schedule-free optimizers train and evaluate at different points
         with Stash() as stash:
@@ -175,7 +180,8 @@ class Rank:
                 yield
             finally:
                 self._holds_published = False
-                self._write(lambda index: local[index](), self._parameters.write_)
+                if trained is None or self._ranks.any(self._parameters.checksums() != trained):
+                    self._write(lambda index: local[index](), self._parameters.write_)
                 for copy, load in copies:
                     copy.copy_(load())
                 toggle["train"]()

@@ -160,6 +160,36 @@ def test_better_model_after_a_restart_replaces_the_earlier_one(run):
     assert not list(own.glob("_best/*"))
 
 
+@pytest.mark.parametrize(("event", "strategy"), [("on_step_end", "steps"), ("on_epoch_end", "epoch")])
+def test_training_continues_from_the_weights_that_a_callback_swaps_back(run, monkeypatch, event, strategy):
+    class EvaluatesAverage(TrainerCallback):
+        trained = None
+
+        def swap_in(self, args, state, control, model, **kwargs):
+            if control.should_evaluate:
+                self.trained = copy.deepcopy(model.state_dict())
+                model.load_state_dict(average)
+
+        def on_evaluate(self, args, state, control, model, **kwargs):
+            if self.trained:
+                model.load_state_dict(self.trained)
+
+        def on_step_begin(self, args, state, control, model, **kwargs):
+            if self.trained:
+                is_continued.append(torch.equal(model.lm_head.weight, self.trained["lm_head.weight"]))
+            self.trained = None
+
+    monkeypatch.setattr(Leader, "has_peers", True)  # Trainer then evaluates the global model.
+    setattr(EvaluatesAverage, event, EvaluatesAverage.swap_in)
+    run, is_continued = run(), []
+    intervals = {"eval_strategy": strategy, "save_strategy": strategy, "eval_steps": 4, "save_steps": 4}
+    trainer = selecting(run, [0.9], EvaluatesAverage(), max_steps=8, **intervals)
+    average = copy.deepcopy(trainer.model.state_dict())
+    run.train(trainer)
+    assert is_continued
+    assert all(is_continued)
+
+
 def test_best_model_survives_the_loss_of_every_disk(run, tmp_path, monkeypatch):
     monkeypatch.setattr(Leader, "has_peers", True)  # Trainer then evaluates the global model.
     settings = {"mirror": str(tmp_path / "mirror"), "keep_checkpoints": 1, "rollback_window_seconds": 0}

@@ -280,6 +280,7 @@ class TrainerAdapter:
         has_left = member.has_ended and not member.holds_global
         if (is_last or control.should_evaluate) and not has_left:
             session.stale_copies.before_event("on_step_end", is_last=is_last)
+            self._evaluations.before_callbacks(member)
         if first_count < state.global_step:
             session.requests = _send_empty_steps(self.trainer, first_count, after=self._callback())
 
@@ -461,6 +462,7 @@ class TrainerAdapter:
         epochs.is_open = False
         if self.trainer.args.eval_strategy == IntervalStrategy.EPOCH and not self._session.member.has_ended:
             self._session.stale_copies.before_event("on_epoch_end", is_last=False)
+            self._evaluations.before_callbacks(self._session.member)
         self._send("on_epoch_end")
         self._session.stale_copies.after_event()
         return True

@@ -61,6 +61,7 @@ class Evaluations:
         self._downloaded_score: float | None = None  # of the run's best model, if that has replaced the checkpoint
         self.missing_best: BestModel | None = None  # It could not be downloaded.
         self._latest: Score | None = None
+        self._trained_checksums: dict[str, int] | None = None  # from before the callbacks of the current step
         self._final: tuple[FinalLoss, weakref.ref[Any]] | None = None  # with its model, until the script evaluates
         # Trainer's step and best metric when it took that evaluation.
         self._before_latest: tuple[int, float | None] = -1, None
@@ -144,6 +145,11 @@ class Evaluations:
             metric = read_state(Path(state.best_model_checkpoint)).get("best_metric")
         return _score(self._trainer.args, metric) if metric is not None else None
 
+    def before_callbacks(self, member: Membership) -> None:
+        """Note the trained weights before an event that precedes an evaluation, in which a callback may swap them."""
+        if keeps_best(self._trainer.args) and not member.has_ended:
+            self._trained_checksums = member.parameters.checksums()
+
     def log_save_evaluate(self, member: Membership, original: Callable[[], Any], *, is_stale: bool = False) -> None:
         """Call ``_maybe_log_save_evaluate``, swapping in the global parameters if Trainer selects a best model.
 
@@ -209,12 +215,13 @@ class Evaluations:
     def _select_best(self, member: Membership, original: Callable[[], Any]) -> None:
         trainer = self._trainer
         best, has_peers = trainer.state.best_metric, member.has_peers()
+        trained, self._trained_checksums = self._trained_checksums, None
         is_global = member.holds_global or not (has_peers and member.has_ended)
         with contextlib.ExitStack() as stack:
             if has_peers and not member.has_ended:  # with one learner, the local model is the run's model
                 if isinstance(member.learner, Leader):
                     member.learner.reports.send(EvaluationBegins(weights=member.learner.global_weights))
-                stack.enter_context(member.learner.published())
+                stack.enter_context(member.learner.published(trained))
                 stack.enter_context(temporarily(self, "is_swapped", True))
                 if not member.has_new_merges():  # the same model cannot improve
                     stack.enter_context(_without_early_stopping(trainer))
