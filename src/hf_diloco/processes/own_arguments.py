@@ -1,6 +1,6 @@
 """Expands ``{learner_id}`` in a program's arguments, and tells whether one of them may select the learner's data.
 
-Such an argument declares that the learner has its own data, unless it is known to name an output.
+Such an argument declares that the learner has its own data, unless it is known to name an output or a seed.
 """
 
 import json
@@ -25,9 +25,9 @@ def expand_arguments(argv: Sequence[str], learner_id: str) -> list[str]:
     values = []
     for previous, word in pairwise(["", *argv]):
         option, value = previous if previous.startswith("-") else "", word
-        if not _is_output_option(option) and (assignment := _ASSIGNMENT.fullmatch(word)):
+        if not _selects_no_data(option) and (assignment := _ASSIGNMENT.fullmatch(word)):
             option, value = assignment.groups()
-        if LEARNER_ID_PLACEHOLDER in word and not _is_output_option(option):
+        if LEARNER_ID_PLACEHOLDER in word and not _selects_no_data(option):
             values.append(value.replace(LEARNER_ID_PLACEHOLDER, learner_id))
     if values:
         os.environ[_VALUES] = json.dumps(values)
@@ -40,7 +40,9 @@ def may_select_data(outputs: Iterable[str]) -> bool:
     return not {Path(value).absolute() for value in values} <= {Path(output).absolute() for output in outputs}
 
 
-def _is_output_option(option: str) -> bool:
-    """Recognize ``--output_dir``, ``--output-dir`` and a configuration key such as ``training.output_dir``."""
+def _selects_no_data(option: str) -> bool:
+    """Recognize ``--output_dir``, ``--data-seed`` and a configuration key such as ``training.output_dir``."""
     name = option.lstrip("-+").rpartition(".")[2].replace("-", "_")
-    return name in _OUTPUT_OPTIONS and "=" not in option
+    # Another seed gives another split of the same corpus, in which one learner trains on what the others hold out.
+    is_seed = name.lower().endswith(("seed", "random_state"))
+    return (is_seed or name in _OUTPUT_OPTIONS) and "=" not in option

@@ -275,11 +275,13 @@ def test_export_has_the_chat_template_of_the_last_stage(run):
         ("--output_dir out-{learner_id} --train_file part-{learner_id}.jsonl", True),
         ("--output_dir=out.output_dir part-{learner_id}.jsonl", True),
         ("--site {learner_id}", True),
+        ("--seed {learner_id} --data-seed=4{learner_id} split.random_state={learner_id}", False),
+        ("--seed {learner_id} --seed_prompts prompts-{learner_id}.jsonl", True),
         ("--out=./saved/{learner_id}/", False),
         ("--out saved/{learner_id} --data saved/{learner_id}/train.jsonl", True),
     ],
 )
-def test_learner_id_declares_own_data_unless_it_names_an_output(arguments, is_declared):
+def test_learner_id_declares_own_data_unless_it_names_an_output_or_a_seed(arguments, is_declared):
     script = JoiningScript(total_steps=1, outputs=("saved/3",))
     with mock.patch.dict(os.environ, HF_DILOCO_LEARNER_ID="3"):
         target = find_target([__file__, *arguments.split()])
@@ -291,11 +293,11 @@ def test_learner_id_declares_own_data_unless_it_names_an_output(arguments, is_de
 
 
 @pytest.mark.parametrize("remedy", ["seed", "data argument"])
-def test_output_directory_of_each_learner_does_not_excuse_another_split(run, monkeypatch, tmp_path, remedy):
+def test_output_directory_and_seed_of_each_learner_do_not_excuse_another_split(run, monkeypatch, tmp_path, remedy):
     def script(learner_id, seed, *arguments):
         monkeypatch.setenv("HF_DILOCO_OWN_ARGUMENTS", "")
         output_dir, run_name, *_ = expand_arguments(
-            [f"{tmp_path}/out-{{learner_id}}", "run-{learner_id}", *arguments], str(learner_id)
+            [f"{tmp_path}/out-{{learner_id}}", "run-{learner_id}", "--seed={learner_id}", *arguments], str(learner_id)
         )
         rows = table(100).train_test_split(test_size=0.2, seed=seed)["train"]
         return learner(run, learner_id, rows, max_steps=20, output_dir=output_dir, run_name=run_name)
