@@ -88,6 +88,16 @@ def test_run_by_steps_must_not_repeat_data_in_place_of_a_lost_site(num_unread, n
 
 
 @pytest.mark.parametrize(
+    ("num_unread", "state", "expected"), [(1, "absent", True), (0, "absent", False), (1, "finished", False)]
+)
+def test_run_by_epochs_is_incomplete_if_a_lost_learner_leaves_any_example_unread(num_unread, state, expected):
+    coverage = (Coverage(dataset="a", learner_ids=(0, 1), num_trained=2000 - num_unread, num_unread=num_unread),)
+    status = status_of(coverage=coverage, total_epochs=1, outer_step=79, total_steps=80, progress=0.99)
+    status.learners[0].state, status.learners[1].state = "finished", state
+    assert is_incomplete(status) == expected
+
+
+@pytest.mark.parametrize(
     ("num_trained", "changes", "code"),
     [
         (0, {}, 78),

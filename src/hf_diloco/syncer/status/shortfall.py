@@ -92,10 +92,12 @@ def _was_cut_short(status: Status) -> bool:
     has_lost_work = num_lost > LENGTH_TOLERANCE * (status.tokens.merged + status.tokens.lost)
     if not shortfall.has_ended_early:
         return has_lost_work and shortfall.share > LENGTH_TOLERANCE
+    has_lost_learner = any(map(has_failed, status.learners))
+    if has_lost_learner and status.total_epochs and any(dataset.num_unread for dataset in status.coverage):
+        return True
     # The share of the shortfall would also count the tokens that a slow or small site was never going to train.
     if status.progress is None or status.progress >= 1 - LENGTH_TOLERANCE:
         return False
-    has_lost_learner = any(map(has_failed, status.learners))
     # The final merges have the number after the last step.
     has_taken_all_steps = status.outer_step > (status.recipe_total_steps or math.inf)
     has_overwritten_work = num_lost < status.tokens.lost
