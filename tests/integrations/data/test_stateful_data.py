@@ -1,6 +1,8 @@
 """Tests for datasets that keep state between reads, hold their own generator, or are split by rank."""
 
+import asyncio
 import itertools
+import multiprocessing
 import queue
 import random
 from functools import partial
@@ -158,21 +160,26 @@ def test_counted_epoch_is_reached_without_reading_the_earlier_ones():
 
 
 @pytest.mark.parametrize("make_loader", [prepared, DataLoader])
-@pytest.mark.parametrize("kind", ["iterator", "list of iterators", "queue", "file"])
+@pytest.mark.parametrize("kind", ["iterator", "list of iterators", "queue", "other queue", "connection", "file"])
 def test_stream_that_can_be_read_only_once_is_not_consumed(kind, make_loader, tmp_path):
     class Once(Numbers):
         def numbers(self):
             return read(self.held)
 
-    waiting = queue.Queue()
-    waiting.queue.extend([0, 1, 2, None])
+    waiting, other = queue.Queue(), asyncio.Queue()
+    receiver, sender = multiprocessing.Pipe(duplex=False)
+    for put, value in itertools.product((waiting.put, other.put_nowait, sender.send), (0, 1, 2, None)):
+        put(value)
+    sender.close()
     (tmp_path / "numbers").write_text("0\n1\n2\n")
-    with (tmp_path / "numbers").open() as file:
+    with (tmp_path / "numbers").open() as file, receiver:
         dataset = Once()
         dataset.held, read = {
             "iterator": (iter(range(3)), iter),
             "list of iterators": ([iter([0]), iter([1, 2])], itertools.chain.from_iterable),
             "queue": (waiting, lambda held: iter(held.get_nowait, None)),
+            "other queue": (other, lambda held: iter(held.get_nowait, None)),
+            "connection": (receiver, lambda held: iter(held.recv, None)),
             "file": (file, partial(map, int)),
         }[kind]
         with pytest.raises(NotDistributableError, match="reads from"):

@@ -147,7 +147,7 @@ def batch_stream_source(loader: Any, batches_per_step: int) -> Source:
         ConfigError: The iterable is empty.
     """
     if holds_consumable(loader):
-        raise NotDistributableError(f"the {type(loader).__name__} reads from an open file or a queue")
+        raise NotDistributableError(f"the {type(loader).__name__} reads from an open file, a queue or a connection")
     dataset = as_stream(loader)
     with forked_workers():
         probe = probe_stream(dataset, may_shuffle=False)

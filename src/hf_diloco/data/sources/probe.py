@@ -2,8 +2,6 @@
 
 import copy
 import io
-import multiprocessing.queues
-import queue
 import random
 from collections import defaultdict
 from collections.abc import Iterator
@@ -33,8 +31,8 @@ from hf_diloco.data.sources.samplers import NotDistributableError
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import DataSample
 
-# What is read from these cannot be put back.
-_CONSUMABLE = (io.IOBase, queue.Queue, queue.SimpleQueue, multiprocessing.queues.Queue)
+# Queues and connections have one of these methods. What is read from them cannot be put back.
+_CONSUMING_METHODS = ("get_nowait", "recv")
 
 
 class UnorderedStreamError(NotDistributableError):
@@ -75,7 +73,7 @@ def probe_stream(
     """
     streams = (part for part in parts_of(dataset) if isinstance(part, IterableDataset))
     if any(map(holds_consumable, streams)):
-        raise NotDistributableError("the stream reads from an open file or a queue")
+        raise NotDistributableError("the stream reads from an open file, a queue or a connection")
     state = DatasetState(dataset)
     is_seeded = isinstance(dataset, datasets.IterableDataset)
     read = partial(_Head, dataset, state, collator, reads_copy=has_workers or is_seeded)
@@ -98,8 +96,12 @@ def probe_stream(
 
 
 def holds_consumable(iterable: Any) -> bool:
-    """Return whether an iterable has an open file or a queue as an attribute."""
-    return any(isinstance(value, _CONSUMABLE) for value in getattr(iterable, "__dict__", {}).values())
+    """Return whether an iterable has an open file, a queue or a connection as an attribute."""
+    return any(map(_is_consumable, getattr(iterable, "__dict__", {}).values()))
+
+
+def _is_consumable(value: Any) -> bool:
+    return isinstance(value, io.IOBase) or any(hasattr(type(value), name) for name in _CONSUMING_METHODS)
 
 
 def _find_passes(dataset: Any, state: DatasetState, first: _Head, read: partial[_Head]) -> Passes | None:
