@@ -132,6 +132,22 @@ def test_coverage_is_unknown_once_learners_disagree_on_the_data():
 
 
 @pytest.mark.parametrize(
+    ("digests", "peers"),
+    [([7, 7, 7], [[], [], []]), ([8, 7, 7], [[1, 2], [], []]), ([8, 9, 7], [[2], [0, 2], []])],
+)
+def test_learner_with_other_content_must_not_repeat_those_that_continue(digests, peers):
+    world = make_world()
+    world.run(until=2)
+    for learner_id in (2, 1, 0):
+        world.learners[learner_id].cursor.read((), is_step=False, checks=(Check(1, digests[learner_id]),))
+        world.run(until=world.now + 1)
+    assert [world.data.unchecked_peers(who, world.rounds.members) for who in range(3)] == peers
+    world.kill(2)
+    world.run(until=world.now + 1)
+    assert not any(2 in world.data.unchecked_peers(who, world.rounds.members) for who in range(2))
+
+
+@pytest.mark.parametrize(
     ("digests", "weight", "is_stopped"),
     [
         ([1, 1, 1], 1, True),

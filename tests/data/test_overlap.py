@@ -24,15 +24,21 @@ class World:
     def __init__(self, *coverage):
         self.warnings, self.notified, self.reports = [], [], []
         self.is_linked = True
-        links = SimpleNamespace(send=lambda learner_ids, message: self.notified.extend(learner_ids))
+        self.peers, self.stopped = {}, set()
+        links = SimpleNamespace(send=self.send)
         tape = SimpleNamespace(warn=lambda text, learner_ids: self.warnings.append(text))
         self.check = OverlapCheck(links, tape, lambda: coverage)
+
+    def send(self, learner_ids, message):
+        self.notified.extend(learner_ids)
+        if isinstance(message, ms.Refused):
+            self.stopped.update(learner_ids)
 
     def reporter(self, learner_id):
         def send(report):
             if self.is_linked:
                 self.reports.append(report)
-                self.check.take(learner_id, report)
+                self.check.take(learner_id, report, self.peers.get(learner_id, ()))
             return self.is_linked
 
         return OverlapReporter(torch.nn.Identity(), send)
@@ -80,6 +86,23 @@ def test_overlap_is_told_from_duplicates_in_the_same_run():
 
 def test_only_the_overlapping_learners_are_named():
     assert World().train([np.arange(500), np.arange(500, 1000), np.arange(500)]).learner_ids == (0, 2)
+
+
+@pytest.mark.parametrize(("peers", "stopped"), [({}, set()), ({2: [0, 1]}, {2}), ({1: [0], 2: [1]}, set())])
+def test_learner_is_stopped_only_if_it_repeats_its_peers(peers, stopped):
+    world = World()
+    world.peers = peers
+    world.train([np.arange(500), np.arange(500, 1000), np.arange(500)])
+    assert world.stopped == stopped
+
+
+def test_stopped_learner_may_return_with_other_examples():
+    world = World()
+    world.check.take(0, ms.TrainedExamples(digests=tuple(range(500)), limit=1000))
+    for digests, stopped in [(range(500), {1}), (range(500, 1000), set())]:
+        world.stopped = set()
+        world.check.take(1, ms.TrainedExamples(digests=tuple(digests), limit=1000), [0])
+        assert world.stopped == stopped
 
 
 @pytest.mark.parametrize("seed", range(12))

@@ -1,11 +1,17 @@
 """Tests that overlap between Trainers reaches the user, and that the remedy removes it."""
 
+import itertools
+import random
+import threading
 from types import SimpleNamespace
 
 import datasets
 import pytest
 from support.children import DEADLINE_SECONDS, wait_until
 from test_distributed_data import connection, learner, reads, table
+from torch.utils.data import IterableDataset
+from trainers import adapter
+from transformers import TrainerCallback
 
 from hf_diloco import shard_dataset
 from hf_diloco.errors import LearnerRefusedError
@@ -54,14 +60,25 @@ def test_remedies_remove_the_overlap_of_an_unseeded_shuffle(run, remedy, no_spar
     assert bool(run.lines("warning")) == (remedy is None)
 
 
+class Rows(IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __iter__(self):
+        return iter(self.rows)
+
+
 def shuffled(kind, seed):
+    if kind == "iterable":
+        return Rows(shuffled("list", seed))
     if kind == "list":
         return list(table(32).shuffle(seed=seed))
     return table(32).shuffle(seed=seed) if kind == "table" else table(32).to_iterable_dataset(8).shuffle(seed=seed)
 
 
 @pytest.mark.parametrize(
-    ("kind", "remedy"), [("table", "seed"), ("list", "seed"), ("stream", "seed"), ("list", "declaration")]
+    ("kind", "remedy"),
+    [("table", "seed"), ("list", "seed"), ("stream", "seed"), ("iterable", "seed"), ("list", "declaration")],
 )
 def test_partition_of_another_order_is_refused(run, monkeypatch, kind, remedy):
     def partitioned(learner_id, data):
@@ -86,3 +103,63 @@ def test_partition_of_another_order_is_refused(run, monkeypatch, kind, remedy):
     first, second = map(reads, trainers)
     assert min(len(first), len(second)) > 0
     assert first.keys().isdisjoint(second)
+
+
+class GloballyShuffled(Rows):
+    def __iter__(self):
+        return iter(random.sample(self.rows, len(self.rows)))
+
+
+def test_partitions_of_a_stream_that_shuffles_globally_are_read_with_one_seed(run):
+    examples = []
+    for learner_id in range(2):
+        stage = run(may_extend=True, start_timeout_seconds=0, finish_wait_seconds=0, link_timeout_seconds=0.1)
+        plugin = connection(stage, learner_id)["plugin"]
+        part = shard_dataset(GloballyShuffled(list(table(64))), num_shards=2, plugin=plugin)
+        stage.train(trainer := learner(stage, learner_id, part, max_steps=4 * (learner_id + 1), seed=learner_id))
+        examples.append(reads(trainer))
+    assert [len(seen) for seen in examples] == [16, 16]
+    assert examples[0].keys().isdisjoint(examples[1])
+
+
+class AtStep(TrainerCallback):
+    """Calls a function after a number of this process's steps."""
+
+    def __init__(self, step, action):
+        self.num_left, self.action = step, action
+
+    def on_step_end(self, *_, **__):
+        self.num_left -= 1
+        if not self.num_left:
+            self.action()
+
+
+@pytest.mark.filterwarnings("ignore:The data of learners")
+def test_learner_is_stopped_if_its_partition_of_a_one_shot_stream_overlaps(run, monkeypatch):
+    def partitioned(learner_id, callback):
+        # Both learners find the same examples at the positions of their own partitions.
+        rows = ({"input_ids": divmod(position // 2, 256)} for position in itertools.count())
+        part = shard_dataset(Rows(rows), num_shards=2, plugin=connection(run, learner_id)["plugin"])
+        trainer = learner(run, learner_id, part, max_steps=80, per_device_train_batch_size=32)
+        trainer.add_callback(callback)
+        return trainer
+
+    def wait_for_refusal():
+        wait_until(lambda: adapter(stopped).member.learner._state.fatal, "the refusal")
+
+    def join_later():
+        wait_until(
+            lambda: hasattr(run.syncer, "_run") and run.syncer._run.overlap.latest, "the first learner's examples"
+        )
+        with pytest.raises(LearnerRefusedError, match=r"same examples as learners \[0\].*HF_DILOCO_SAME_DATA=1"):
+            stopped.train()
+        adapter(stopped).close()
+        monkeypatch.setenv("HF_DILOCO_SAME_DATA", "1")
+        declared.train()
+
+    run, may_finish = run(), threading.Event()
+    first = partitioned(0, AtStep(9, lambda: may_finish.wait(DEADLINE_SECONDS)))
+    stopped, declared = partitioned(1, AtStep(9, wait_for_refusal)), partitioned(1, AtStep(17, may_finish.set))
+    run.train(first, SimpleNamespace(train=join_later))
+    assert may_finish.is_set()
+    assert run.syncer.status()["state"] == "finished"

@@ -38,6 +38,7 @@ class Reader:
     step_fill: float = 1.0  # see DataRequest.step_fill
     mixture: str = ""  # see FileList.mixture
     failed_weight: int = 0  # of the checks that it has failed in a row
+    has_failed_check: bool = False  # of any weight
 
     @property
     def reads_other_examples(self) -> bool:
@@ -119,6 +120,7 @@ class DatasetState:
                 self.checks[key] = digest
             elif self.checks[key] != digest:
                 self.is_consistent = False
+                reader.has_failed_check = True
                 reader.failed_weight += weight
             elif weight:
                 reader.failed_weight = 0

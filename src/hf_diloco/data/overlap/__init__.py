@@ -5,7 +5,7 @@ The choice depends only on the content, so an example that one learner reports i
 on it. The syncer counts the digests, and lowers the limit to keep the sample at a fixed size (``sample.py``). It then
 estimates how many of the repeats are caused by the way the data is divided (``estimate.py``).
 
-With two learners, a warning takes about 50 repeats. With dozens, an overlap between only two of them looks like
+With two learners, a finding takes about 50 repeats. With dozens, an overlap between only two of them looks like
 duplicates in the corpus and causes no warning, as do examples that a learner trains on again after losing its steps.
 
 In `hf-diloco status --json`, `overlap` gives the shares of `num_sampled` examples that are `shared` between learners,

@@ -14,8 +14,10 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.leases.declaration import OWN_DATA, SAME_DATA
 from hf_diloco.data.leases.identity import is_same_dataset
 from hf_diloco.data.partition.datasets import num_shards_of, whole_of
+from hf_diloco.data.partition.iterables import selects_by_content
 from hf_diloco.data.sources.fingerprint import digest_of, probe_table
 from hf_diloco.data.sources.inspection import NotDistributableError
+from hf_diloco.data.sources.probe import probe_stream
 from hf_diloco.data.sources.sampler_order import order_digest
 from hf_diloco.data.sources.source import Source
 from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
@@ -78,22 +80,26 @@ def agree_on_source(describe: DescribeSource, plugin: DiLoCoPlugin, group: dist.
         partition = plugin.learner_id % num_shards
         source = _with_suffix(source, str(partition), partition=partition)
         if num_shards > 1 and not source.rank and not (is_declared(OWN_DATA) or is_declared(SAME_DATA)):
-            source = replace(source, spec=source.spec._replace(whole=_sample_of_whole(whole_of(plugin))))
+            source = replace(source, spec=source.spec._replace(whole=_sample_of_whole(whole_of(plugin), source)))
     # A stream that is divided by leases or by shard_dataset must draw the same numbers on all learners.
     keeps_seeds = own is None or (own.spec.order == "stream" and (source is not None or num_shards))
     generators = () if own is None or keeps_seeds else own.generators
     return TrainingData(source, generators, reason if source is None else "")
 
 
-def _sample_of_whole(dataset: Any) -> DataSample | None:
+def _sample_of_whole(dataset: Any, partition: Source) -> DataSample | None:
     """Identify the order in which ``shard_dataset`` has divided a dataset, or return None if that is unknown."""
+    if selects_by_content(partition.dataset):  # which works in any order
+        return None
     try:
         if isinstance(dataset, datasets.IterableDataset):
             from hf_diloco.data.partition.streams import leading_examples  # depends on the internals of datasets
 
             return probe_table(leading_examples(dataset)).sample._replace(size=dataset.num_shards)
         with without_tokenizer_threads():
-            return None if isinstance(dataset, IterableDataset) else probe_table(dataset).sample
+            if isinstance(dataset, IterableDataset):
+                return probe_stream(dataset, is_reproducible=True, has_workers=partition.loader.num_workers > 0).sample
+            return probe_table(dataset).sample
     except Exception as error:  # A site may have only the files of its own partition.
         logger.info("The dataset that was passed to shard_dataset cannot be compared with the others: %r", error)
         return None

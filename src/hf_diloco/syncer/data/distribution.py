@@ -19,6 +19,7 @@ from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
 from hf_diloco.protocol.length import DataRead
+from hf_diloco.protocol.syncer.membership.member_states import FINISHED, LINKED
 from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.storage import events
@@ -52,6 +53,7 @@ class Distribution:
         self._bad_data = BadData(run_spec, links, tape, directory)
         self._has_warned_of_early_pass = False
         self._declares_same_data: dict[int, bool] = {}  # by learner
+        self._has_unchecked_partition: dict[int, bool] = {}  # likewise
 
     @property
     def state(self) -> DataState:
@@ -140,14 +142,18 @@ class Distribution:
         ``is_own`` means that the learner's checkpoint is from this run's history. Its position then does not count: the
         ledger has what the model contains, which after a rollback, a restore or a branch is less than the checkpoint.
         """
-        if hello.data is None or self._run_spec.hello.data is None:
+        self._declares_same_data[learner_id] = hello.declares_same_data
+        self._has_unchecked_partition[learner_id] = _is_partition_of_iterable(hello)
+        first = self._run_spec.hello.data
+        if hello.data is None or first is None:
             return None
         spec = self.as_stored(hello.data)._replace(
             num_epochs=self._run_spec.num_epochs and hello.data.num_epochs,
             start=self._start_of(learner_id, hello, has_started=has_started, is_own=is_own),
             is_own=hello.has_own_data,
         )
-        self._declares_same_data[learner_id] = hello.declares_same_data
+        if _is_partition_of_iterable(hello):  # It may shuffle with the global generators before it is divided.
+            spec = spec._replace(seed=first.seed)
         if not _is_valid(spec):
             raise MessageError(f"Invalid description of the training data: {str(spec)[:400]}")
         if spec.dataset not in self._ledger.state.datasets and self._continues_in_order(hello, spec):
@@ -222,6 +228,23 @@ class Distribution:
                 self._warn_of_early_pass(learner_id)
         return message
 
+    def unchecked_peers(self, learner_id: int, members: Mapping[int, Member]) -> list[int]:
+        """Return the learners whose examples this one must not repeat, although the ledger cannot rule that out.
+
+        Of two learners, at most one is the other's peer, so that one of them always continues.
+        """
+        if self._declares_same_data.get(learner_id):
+            return []
+        if self._has_unchecked_partition.get(learner_id):
+            return [who for who in training_others(learner_id, members) if who < learner_id]
+        readers = self.state.readers
+        reader = readers.get(learner_id)
+        # Readers of files are in different passes at the same time, so their repeats prove nothing.
+        if reader is None or not reader.has_failed_check or reader.shards:
+            return []
+        sharing = (who for who in training_others(learner_id, members) if self.dataset_of(who) == reader.dataset)
+        return [who for who in sharing if who < learner_id or not readers[who].has_failed_check]
+
     def dataset_of(self, learner_id: int) -> str:
         """Return the name of the dataset that a learner reads, or an empty string if its data is not distributed."""
         reader = self._ledger.state.readers.get(learner_id)
@@ -248,6 +271,7 @@ class Distribution:
         """Forget the process of a learner that departed long ago."""
         self._ledger.retire(learner_id)
         self._declares_same_data.pop(learner_id, None)
+        self._has_unchecked_partition.pop(learner_id, None)
 
     def rejected(self, learner_id: int) -> None:
         """Exclude the steps of a rejected update from the run's progress."""
@@ -364,6 +388,22 @@ class Distribution:
     def record_merge(self, merge: events.Round) -> None:
         """Mark the examples of a merge as trained. Call this after the merge is recorded on the event tape."""
         record_merge_in(self._ledger, merge)
+
+
+def training_others(learner_id: int, members: Mapping[int, Member]) -> list[int]:
+    """Return the other learners that are connected and have not finished."""
+    linked = {who for who, member in members.items() if member.connection in LINKED and member.activity not in FINISHED}
+    return sorted(linked - {learner_id})
+
+
+def _is_partition_of_iterable(hello: ms.Hello) -> bool:
+    """Return whether a learner has a partition of a stream whose order is known at most for its first examples."""
+    if hello.num_shards in (None, 1):
+        return False
+    if hello.data is None:
+        return bool(hello.why_undivided)
+    has_files = hello.data.shards is not None or (hello.data.sample is not None and hello.data.sample.size > 0)
+    return hello.data.order == "stream" and not has_files
 
 
 def _is_valid(spec: DataSpec) -> bool:

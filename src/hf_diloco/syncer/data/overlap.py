@@ -1,9 +1,10 @@
-"""Compares the examples that the learners train on, and warns if they overlap. See :mod:`hf_diloco.data.overlap`."""
+"""Compares the examples that the learners train on, and acts if they overlap. See :mod:`hf_diloco.data.overlap`."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
 from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.leases.declaration import SAME_DATA
 from hf_diloco.data.overlap.estimate import Overlap, estimate_overlap
 from hf_diloco.data.overlap.sample import TrainedSample
 from hf_diloco.errors import MessageError
@@ -16,6 +17,8 @@ _MEASURE_AFTER_SHARE = 1 / 16  # of the sample that is new; a measurement visits
 
 class OverlapCheck:
     """Keeps the run's sample of trained examples. It warns of unexplained overlap, and again whenever that doubles.
+
+    Sites may have examples in common. A learner that was meant to get its own part of one dataset is stopped instead.
 
     Args:
         links: The connections to the learners.
@@ -45,8 +48,12 @@ class OverlapCheck:
         self.latest = estimate_overlap(sample, self._coverage())
         self._warned_share = self.latest.unexplained if self.latest else 0.0
 
-    def take(self, learner_id: int, report: ms.TrainedExamples) -> None:
-        """Add a learner's report to the sample. Raise ``MessageError`` if it is invalid."""
+    def take(self, learner_id: int, report: ms.TrainedExamples, peers: Collection[int] = ()) -> None:
+        """Add a learner's report to the sample, and stop the learner if it repeats the examples of ``peers``.
+
+        Raises:
+            MessageError: The report is invalid.
+        """
         if not report.digests or not all(0 <= digest < report.limit for digest in report.digests):
             raise MessageError(f"A report of trained examples needs digests from 0 to its limit of {report.limit}.")
         sample = self._sample
@@ -55,6 +62,8 @@ class OverlapCheck:
         sample.verified = [*others, learner_id] if report.is_verified else others
         if self._num_unmeasured > _MEASURE_AFTER_SHARE * sample.num_entries:
             self.measure()
+        if peers and self.latest is not None and learner_id in self.latest.learner_ids:
+            self._stop_if_repeating(learner_id, peers)
 
     def measure(self) -> None:
         """Update :attr:`latest`, and warn if needed."""
@@ -64,6 +73,22 @@ class OverlapCheck:
             self._warned_share = overlap.unexplained
             self._tape.warn(overlap.warning(), overlap.learner_ids)
             self._links.send(list(overlap.learner_ids), ms.Notice(text=overlap.warning()))
+
+    def _stop_if_repeating(self, learner_id: int, peers: Collection[int]) -> None:
+        counts = {who: counts for who, counts in self._sample.counts.items() if who == learner_id or who in peers}
+        overlap = estimate_overlap(replace(self._sample, counts=counts), self._coverage())
+        if overlap is None or learner_id not in overlap.learner_ids:
+            return
+        others = [who for who in overlap.learner_ids if who != learner_id]
+        reason = (
+            f"It trains on the same examples as learners {others}, so others are missed. All learners need the same "
+            "order: seed every shuffle with its own generator, also between epochs, or pass by_content=True to "
+            f"shard_dataset for a PyTorch IterableDataset. To continue anyway, set {SAME_DATA}=1."
+        )
+        self._tape.warn(f"Learner {learner_id} is stopped. {reason}", [learner_id])
+        self._links.send([learner_id], ms.Refused(reason=reason, is_final=True))
+        del self._sample.counts[learner_id]  # Its next process may have a repaired script.
+        self.measure()
 
 
 def _copy(sample: TrainedSample) -> TrainedSample:

@@ -14,10 +14,9 @@ from hf_diloco.data.leases.matching import changes
 from hf_diloco.data.leases.state import DatasetState, DataState
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.messages import Hello
-from hf_diloco.protocol.syncer.membership.member_states import FINISHED, LINKED
 from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.storage.run_spec import RunSpec
-from hf_diloco.syncer.data.distribution import Distribution
+from hf_diloco.syncer.data.distribution import Distribution, training_others
 from hf_diloco.syncer.learners.difference import Difference
 
 _RESTART = "restart the learner"
@@ -30,7 +29,7 @@ def dataset_differences(
     if hello.data is None:
         return
     spec, state = data.as_stored(hello.data), data.state
-    others = _training_others(learner_id, members)
+    others = training_others(learner_id, members)
     if reason := data.why_reordered(learner_id, hello, others):
         yield Difference("positions", reason)
     if known := state.datasets.get(spec.dataset):
@@ -78,7 +77,7 @@ def reader_differences(
     if hello.held:
         return
     reason = _why_undivided(run_spec, hello)
-    others = _training_others(learner_id, members)
+    others = training_others(learner_id, members)
     if hello.num_shards:
         yield from _second_reader_of_partition(learner_id, hello.num_shards, others, is_divided=not reason)
     if not reason or hello.has_own_data:
@@ -119,11 +118,6 @@ def _second_reader_of_partition(
         remedy = f"To read shard {vacant}, which has no reader, restart it with HF_DILOCO_LEARNER_ID={vacant}."
     text = f"It reads shard {shard} of {num_shards}, as learner {readers[shard]} does. {remedy}"
     yield Difference("partition" if is_divided else "undivided data", text)
-
-
-def _training_others(learner_id: int, members: Mapping[int, Member]) -> list[int]:
-    linked = {who for who, member in members.items() if member.connection in LINKED and member.activity not in FINISHED}
-    return sorted(linked - {learner_id})
 
 
 def _is_common(data: DatasetState, learner_id: int, others: list[int]) -> bool:
