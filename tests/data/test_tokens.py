@@ -38,7 +38,7 @@ def count(model, *args, **inputs):
     counter.attach()
     model(*args, **inputs)
     counter.detach()
-    return counter.take()
+    return counter.end_step().tokens
 
 
 def test_padding_tokens_are_not_counted(llama):
@@ -62,9 +62,9 @@ def test_batch_is_counted_only_if_the_hook_saw_none(batch, expected):
     counter.attach()
     model(torch.ones(100))
     counter.count_unless_seen(batch)
-    assert counter.take() == 100
+    assert counter.end_step().tokens == 100
     counter.count_unless_seen(batch)
-    assert counter.take() == expected
+    assert counter.end_step().tokens == expected
 
 
 def test_all_positions_are_counted_without_mask(llama):
@@ -118,14 +118,14 @@ def test_token_count_accumulates_until_read(llama):
     counter.attach()
     llama(input_ids=IDS, attention_mask=MASK)
     llama(input_ids=IDS)
-    assert counter.take() == 19
-    assert counter.take() == 0
+    assert counter.end_step().tokens == 19
+    assert counter.end_step().tokens == 0
     llama(input_ids=IDS, attention_mask=MASK)
-    assert counter.take(wait=True) == 7
+    assert counter.end_step(wait=True).tokens == 7
     counter.detach()
     counter.detach()
     llama(input_ids=IDS)
-    assert counter.take() == 0
+    assert counter.end_step().tokens == 0
     assert not llama._forward_pre_hooks
 
 
@@ -141,7 +141,7 @@ def test_counting_causes_no_graph_breaks(llama):
     compiled = torch.compile(llama, backend=backend, fullgraph=True)
     for _ in range(3):
         compiled(input_ids=IDS, attention_mask=MASK)
-    assert counter.take() == 21
+    assert counter.end_step().tokens == 21
     assert len(graphs) == 1
 
 
@@ -174,7 +174,7 @@ def test_compiled_pass_is_counted_before_the_next_one_overwrites_its_outputs():
     for _ in range(2):
         for ids in ([[1, 1, 1, 1]], [[1, 1, 0, 0]], [[0, 0, 0, 0]]):
             loss_of(torch.tensor(ids)).backward()
-        assert counter.take() == 6
+        assert counter.end_step().tokens == 6
 
 
 @pytest.mark.parametrize("fullgraph", [True, False])
@@ -196,11 +196,11 @@ def test_compiled_passes_are_counted_outside_the_graph(way, fullgraph):
     for num_passes in (1, 12, 2):
         for _ in range(num_passes):
             compiled(BatchEncoding({"input_ids": IDS, "attention_mask": MASK}))
-        assert counter.take() == 7 * num_passes
+        assert counter.end_step().tokens == 7 * num_passes
     assert [[node.op for node in one.graph.nodes] for one in graphs] == [["placeholder", "call_function", "output"]]
     with torch.no_grad():
         compiled({"input_ids": IDS})
-    assert counter.take() == 0
+    assert counter.end_step().tokens == 0
 
 
 def test_skipped_step_is_not_counted(llama):
@@ -220,7 +220,7 @@ def test_copy_of_a_model_works_and_is_not_counted(duplicate):
     counter.attach()
     assert b"TokenCounter" not in pickle.dumps(model)
     assert torch.equal(duplicate(model)(torch.ones(3, 2)), model(torch.ones(3, 2)))
-    assert counter.take() == 3
+    assert counter.end_step().tokens == 3
 
 
 @pytest.mark.parametrize(("ids", "mask"), [("ids", "mask"), ("input_ids", "attention_mask")])

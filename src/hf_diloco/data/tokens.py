@@ -111,10 +111,6 @@ class TokenCounter:
             num_arrived += 1
         return self._pop(num_arrived)
 
-    def take(self, *, wait: bool = False) -> int:
-        """Call :meth:`end_step` and return only the token count."""
-        return self.end_step(wait=wait).tokens
-
     def skip_step(self) -> bool:
         """Discard the token count of a skipped optimizer step, and return whether the step had any tokens."""
         self._count_compiled()

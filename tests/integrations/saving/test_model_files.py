@@ -210,7 +210,7 @@ def test_sentence_transformer_token_count_and_export(tmp_path, kind):
     counter = TokenCounter(model)
     counter.attach()
     model(model.preprocess(["a b", "c"]))
-    assert counter.take() == (3 if kind == "static" else 7)
+    assert counter.end_step().tokens == (3 if kind == "static" else 7)
 
     exported = SentenceTransformer(export(model, tmp_path / "exported"), device="cpu")
     model.save_pretrained(str(tmp_path / "saved"), create_model_card=False)

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 from hf_diloco.core.spans import SpanQueue, Spans
 from hf_diloco.data.readers.batch import Batch, BatchSizes, Part
 from hf_diloco.data.readers.orders import epoch_order
-from hf_diloco.data.sources.fingerprint import digest_of, probe_table, seeded
+from hf_diloco.data.sources.fingerprint import PrivateRandomness, digest_of, probe_table
 from hf_diloco.data.sources.sampler_order import NUM_COMPARED
 from hf_diloco.data.sources.source import Source, with_batches
 from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
@@ -57,7 +57,7 @@ class TableReader:
         """Yield batches until the queue is empty or the next position belongs to another epoch."""
         epoch = self._sampler.start_epoch()
         if hasattr(self._source.dataset, "set_epoch"):
-            with seeded(self._seed + epoch):
+            with PrivateRandomness(self._seed + epoch):
                 self._source.dataset.set_epoch(epoch)
         if epoch > self._checked_epoch:
             self._check(epoch)

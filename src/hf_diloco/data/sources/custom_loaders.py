@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 
 from hf_diloco.data.sources.batch_stream import as_stream
 from hf_diloco.data.sources.dataset_state import DatasetState
-from hf_diloco.data.sources.fingerprint import probe_table, seeded
+from hf_diloco.data.sources.fingerprint import PrivateRandomness, probe_table
 from hf_diloco.data.sources.forked_workers import forked_workers
 from hf_diloco.data.sources.generations import Generations
 from hf_diloco.data.sources.probe import holds_consumable, probe_stream
@@ -88,7 +88,7 @@ def sampler_source(
     source = Source(
         dataset=loader.dataset,
         loader=loader,
-        spec=spec._replace(sample=probe.sample and probe.sample._replace(batch_ends=ends)),
+        spec=spec._replace(sample=probe.sample._replace(batch_ends=ends)),
         batch_size=batch_size,
         rank=rank,
         num_ranks=num_ranks,
@@ -115,7 +115,7 @@ def follows_its_sampler(loader: DataLoader[Any], sampler: Any) -> bool:
     if type(loader).__iter__ is DataLoader.__iter__:
         return True
     state = DatasetState(loader.dataset)
-    with seeded(0):
+    with PrivateRandomness(0):
         batches = read_batches(copy_for_epoch(sampler, 0, 0), 1)
         pending = _Probe(batches)
         probe = with_batches(loader, pending)

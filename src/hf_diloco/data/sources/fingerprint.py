@@ -112,7 +112,7 @@ def example_digest(example: Any) -> int:
 def column_digests(examples: Iterator[Any], seed: int) -> dict[tuple[str, bool], bytes]:
     """Return two hashes per column, with rounded and with exact floats, keyed by ``(column_name, is_exact)``."""
     digests: dict[tuple[str, bool], bytes] = {}
-    with seeded(seed):
+    with PrivateRandomness(seed):
         for example in examples:
             for name, value in columns_of(example).items():
                 for key in ((name, False), (name, True)):
@@ -208,8 +208,3 @@ class PrivateRandomness:
         random.setstate(states[0])
         np.random.set_state(states[1])
         torch.set_rng_state(states[2])
-
-
-def seeded(seed: int) -> PrivateRandomness:
-    """Temporarily seed the global Python, NumPy and PyTorch random number generators."""
-    return PrivateRandomness(seed)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from itertools import accumulate, chain, islice
 from typing import Any
 
-from hf_diloco.data.sources.fingerprint import seeded
+from hf_diloco.data.sources.fingerprint import PrivateRandomness
 from hf_diloco.data.sources.samplers import copy_for_epoch
 
 NUM_COMPARED = 64  # number of leading items that learners compare to check that their orders match
@@ -40,10 +40,10 @@ class SamplerOrder:
         seed = (seed + self.seed_offset) % 2**48
         sampler = self.sampler
         for earlier in range(epoch if self.counts_passes else 0):
-            with seeded(seed + earlier):
+            with PrivateRandomness(seed + earlier):
                 sampler = copy_for_epoch(sampler, seed, earlier)
                 read_batches(sampler, self.num_batches + 1)  # one more, so that code after its last yield runs
-        with seeded(seed + epoch):
+        with PrivateRandomness(seed + epoch):
             return read_batches(copy_for_epoch(sampler, seed, epoch), min(limit or self.num_batches, self.num_batches))
 
     def lookup(self, seed: int, epoch: int) -> Callable[[Sequence[int]], Any]:

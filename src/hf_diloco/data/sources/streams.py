@@ -17,7 +17,7 @@ from hf_diloco.data.readers.files.parquet import with_reads_on_demand
 from hf_diloco.data.readers.files.split_stream import NotSplittableError, SplitStream
 from hf_diloco.data.readers.read_errors import is_environment_error, wait_to_retry
 from hf_diloco.data.sources.dataset_state import DatasetState
-from hf_diloco.data.sources.fingerprint import Fingerprints, content_of, digest_of, seeded
+from hf_diloco.data.sources.fingerprint import Fingerprints, PrivateRandomness, content_of, digest_of
 from hf_diloco.data.sources.probe import StreamProbe, probe_stream
 from hf_diloco.data.sources.source import FileSurvey, Source
 from hf_diloco.protocol.data_records import FileList
@@ -117,7 +117,7 @@ def _with_files(source: Source, survey: FileSurvey | None) -> Source:
 def _with_repetition(source: Source) -> Source:
     """Keep the copies of an example together, if the stream repeats each example and each batch as GRPO does."""
     state = DatasetState(source.dataset)
-    with seeded(0):
+    with PrivateRandomness(0):
         contents = map(content_of, copy.copy(source.dataset))
         batches = iter(lambda: list(islice(contents, source.batch_size)), [])
         first = next(batches)

@@ -3,7 +3,7 @@
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any
 
 import torch.distributed as dist
@@ -24,7 +24,7 @@ from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.model.gathering import all_gather
 from hf_diloco.learner.model.stored import local_shard
-from hf_diloco.protocol.data_records import Allotment, Check, DataFault, DataSpec, FaultKind, RowCount
+from hf_diloco.protocol.data_records import Allotment, Check, DataFault, FaultKind, RowCount
 
 logger = logging.getLogger(__name__)
 
@@ -221,7 +221,7 @@ class SpanFeed(DataFeed):
         self, source: Source, learner: Leader | Follower, group: dist.ProcessGroup | None, parameters: Iterable[Tensor]
     ) -> None:
         super().__init__(source, learner, group, parameters)
-        source = self.source
+        source, spec = self.source, self.spec
         is_stream = self.spec.order == "stream"
         self._reader = StreamReader(source, self._plan, group) if is_stream else TableReader(source, self._plan)
         self._batches: Generator[Batch] | None = None
@@ -232,7 +232,7 @@ class SpanFeed(DataFeed):
         # A stream has no indices, and a custom sampler chooses them by itself.
         self._order: Callable[[int], Callable[[int], int]] | None = None
         if not is_stream and source.order is None:
-            self._order = lru_cache(2)(partial(_order_of, source, self.spec))
+            self._order = lru_cache(2)(lambda epoch: epoch_order(spec, epoch, len(source.dataset), source.lengths))
         self._find_bad = BadExamples(self.spec, self._order).find if self._order else None
 
     @property
@@ -356,11 +356,6 @@ class SpanFeed(DataFeed):
                 f"index {order(position - first)}" if order else f"position {position - first} of epoch {epoch}"
             )
         return tuple(names)
-
-
-def _order_of(source: Source, spec: DataSpec, epoch: int) -> Callable[[int], int]:
-    """Return a function from a position in an epoch to its dataset index."""
-    return epoch_order(spec, epoch, len(source.dataset), source.lengths)
 
 
 def is_blameless(error: BaseException) -> bool:

@@ -112,7 +112,7 @@ class FileMixer(Dataset[Mixed]):
             pass
         # Until some data has been read, errors may be the script's fault and must not be recorded against the data.
         findings = self._findings.take() if self._has_read else Findings()
-        num_wanted = [component.leases.num_wanted(self._num_open) for component in self._components]
+        num_wanted = [component.leases.num_wanted for component in self._components]
         ends = tuple(self._ends)
         self._ends.clear()
         if len(self._batch) < self._batch_size:

@@ -32,7 +32,7 @@ from hf_diloco.data.readers.files.stream_stages import (
     single_rows,
 )
 from hf_diloco.data.readers.read_errors import is_environment_error
-from hf_diloco.data.sources.fingerprint import content_of, seeded
+from hf_diloco.data.sources.fingerprint import PrivateRandomness, content_of
 from hf_diloco.protocol.data_records import MAX_COMPONENTS, FileOrder, buffer_per_file
 
 _NUM_SAMPLES = 3
@@ -331,7 +331,7 @@ def _with_counted_buffer(shuffle: Any, tally: Tally) -> CountedRows:
 def _first_rows(shard: StreamFile, count: int) -> list[bytes] | None:
     """Return the content of the first rows of a file before any preprocessing, or None if they cannot be read."""
     try:
-        with seeded(0):
+        with PrivateRandomness(0):
             return [content_of(row) for _, row in islice(_pipeline(shard._replace(stages=()), 0, Tally()), count)]
     except Exception:
         return None
@@ -350,7 +350,7 @@ def _selection(shard: StreamFile) -> str | None:
         return ""
     shard = shard._replace(stages=tuple(stages))
     try:
-        with seeded(0):
+        with PrivateRandomness(0):
             rows = single_rows(_pipeline(shard._replace(stages=()), 0, Tally()))
             groups = (list(islice(rows, size)) for size in _GROUP_SIZES)
             first = next(groups)
@@ -366,7 +366,7 @@ def _selection(shard: StreamFile) -> str | None:
 def _count_changes(shard: StreamFile, rows: list[Any]) -> list[tuple[int, int]]:
     """Preprocess rows. Return each change in their number, after the number of shuffles that precede it."""
     tally = Tally()
-    with seeded(0):
+    with PrivateRandomness(0):
         copies = [(key, copy(row)) for key, row in rows]  # a function may edit its input
         num_examples = sum(1 for _ in _pipeline(shard, 0, tally, copies))
     if tally.num_bad:

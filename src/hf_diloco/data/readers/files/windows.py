@@ -63,8 +63,9 @@ class Windows:
         for file in self._files.values():
             file.unread.remove(spans)
 
-    def num_wanted(self, num_open: int) -> int:
-        """Ask for a lease only after running out. Normally, windows arrive without being asked for."""
+    @property
+    def num_wanted(self) -> int:
+        """The leases so far, and one more after running out. Normally, windows arrive without being asked for."""
         return self._num_received + self._is_starved
 
     def take(self, num_open: int) -> Taken | None:
