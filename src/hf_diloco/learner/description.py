@@ -104,9 +104,9 @@ def has_own_data(script: JoiningScript) -> bool:
     return is_own or script.num_shards is not None
 
 
-def is_declared(variable: str) -> bool:
-    """Return the value of a variable that is off by default. Raise ``ConfigError`` if it is not a boolean."""
-    text = os.environ.get(variable) or "0"
+def is_declared(variable: str, default: str = "0") -> bool:
+    """Return the value of a variable that turns something on. Raise ``ConfigError`` if it is not a boolean."""
+    text = os.environ.get(variable) or default
     if text.lower() not in ("1", "true", "0", "false"):
         raise ConfigError(f"{variable}={text!r} is not a boolean. Set it to 1 or 0.")
     return text.lower() in ("1", "true")

@@ -1,7 +1,6 @@
 """Decides whether the training data can be distributed among learners."""
 
 import logging
-import os
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -21,14 +20,11 @@ from hf_diloco.data.sources.probe import probe_stream
 from hf_diloco.data.sources.sampler_order import order_digest
 from hf_diloco.data.sources.source import Source
 from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
-from hf_diloco.errors import ConfigError
 from hf_diloco.learner.description import is_declared
 from hf_diloco.learner.model.gathering import all_gather
 from hf_diloco.protocol.data_records import DataSample, DataSpec
 
 logger = logging.getLogger(__name__)
-
-_VARIABLE = "HF_DILOCO_DISTRIBUTE_DATA"
 
 DescribeSource = Callable[[dist.ProcessGroup | None], Source]  # takes a gloo group of the ranks, if there are several
 
@@ -40,14 +36,11 @@ def wants_distribution(distribute_data: bool | None) -> bool:
         TypeError: The argument is not a boolean.
         ConfigError: The environment variable is not a boolean.
     """
-    if distribute_data is not None:
-        if not isinstance(distribute_data, bool):
-            raise TypeError(f"distribute_data must be True or False, not {distribute_data!r}.")
-        return distribute_data
-    text = os.environ.get(_VARIABLE) or "1"
-    if text.lower() not in ("1", "true", "0", "false"):
-        raise ConfigError(f"{_VARIABLE}={text!r} is not a boolean. Set it to 1 or 0.")
-    return text.lower() in ("1", "true")
+    if distribute_data is None:
+        return is_declared("HF_DILOCO_DISTRIBUTE_DATA", default="1")
+    if not isinstance(distribute_data, bool):
+        raise TypeError(f"distribute_data must be True or False, not {distribute_data!r}.")
+    return distribute_data
 
 
 class TrainingData(NamedTuple):
