@@ -77,8 +77,14 @@ def check_selection(job: Job, savers: list[Attempt]) -> Iterator[str]:
     named, lowest = _loss(read_marks(Path(best[0].checkpoint)), best_after), min(map(min, losses.values()))
     if not named == best[0].loss == lowest:
         yield f"best model: the summary's has a loss of {named} and claims {best[0].loss}, but the lowest was {lowest}"
-    kept = job.directory.load_status().kept_models.get(best[0].stage)
-    if kept is None:
+    status, selected = job.directory.load_status(), _loss(read_marks(job.directory.model), best_after)
+    is_uploaded = status.uploaded_stage == best[0].stage
+    has_holder = any(Path(best[0].checkpoint).is_relative_to(one.directory) for one in savers)
+    if (is_uploaded or has_holder) and selected != lowest:
+        yield f"best model: RUN_DIR/model has a loss of {selected}, but the lowest was {lowest}"
+    if is_uploaded:
+        return
+    if (kept := status.kept_models.get(best[0].stage)) is None:
         yield "best model: the syncer has no copy"
         return
     stored = marks_in(run_at_step(job.directory, kept.named_step, kept.digest).tensors())

@@ -3,7 +3,7 @@
 Trainer evaluates for the last time after its learner has received the final model and left the run. That evaluation is
 often the best one, so the connection stays open for it. The learner takes no further part in the protocol meanwhile.
 The connection also stays open for what the last callbacks write into the model, and for a script that ends with the
-run's best model to download it.
+run's best model to download or upload it.
 """
 
 import logging
@@ -50,6 +50,7 @@ class ReportingLink:
         self._report: ms.ScriptEvaluated | None = None
         self._first_syncer = 0
         self._has_final_model = False  # The syncer has released the learner on the current connection.
+        self._is_latecomer = False  # It was released before its first report, so no best model was announced to it.
         self._stays_open = False
         self._drain_seconds = 0.0
 
@@ -66,6 +67,7 @@ class ReportingLink:
 
     def report(self, report: ms.ScriptEvaluated) -> None:
         """Send a report without waiting. During an outage, only the latest one is kept."""
+        self._is_latecomer |= self._has_final_model and self._report is None
         self._report = replace(report, first_syncer=self._first_syncer)
         self._link.send(self._report)
         if report.latest is not None and report.latest.model == "final" and not report.loads_best:
@@ -95,6 +97,25 @@ class ReportingLink:
     def _deliver(self, message: ms.Message, payload: Tensor, interrupted: Callable[[], bool]) -> bool:
         """Send one part and wait for its receipt."""
         return self._ask(message, payload, ms.AuxiliaryReceived, interrupted) is not None
+
+    def offer_best(self, score: ms.Score | None, interrupted: Callable[[], bool]) -> tuple[str, ...]:
+        """Offer the model of ``score`` if the syncer may lack it, and return the names of the tensors that it wants.
+
+        Afterwards, :attr:`best_model` is also known to a learner that has joined a finished run.
+        """
+        best, is_lacking = self.best_model, False
+        if best is not None and score is not None and score.value is not None:
+            cost = -score.value if score.greater_is_better else score.value
+            is_lacking = cost < best.cost or (cost == best.cost and not best.is_exact)
+        if not (is_lacking or self._is_latecomer):
+            return ()
+        answer = self._ask(ms.OfferBest(score=score), _in_order(), ms.BestWanted, interrupted)
+        return answer.message.names if answer and isinstance(answer.message, ms.BestWanted) else ()
+
+    def upload_best(self, values: Mapping[str, Tensor], interrupted: Callable[[], bool]) -> bool:
+        """Send some of the tensors that the syncer wants, and return whether it has stored them."""
+        answer = self._ask(ms.BestTensors(), pack_tensors(values), ms.BestReceived, interrupted)
+        return answer is not None and answer.message == ms.BestReceived(is_stored=True)
 
     @property
     def can_download_best(self) -> bool:

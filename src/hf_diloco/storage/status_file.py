@@ -234,6 +234,7 @@ class Status(Struct, kw_only=True):
     better_model: BetterModel | None = None  # the first of those, if it is clearly better than the saved model
     script_results: ScriptResults = field(default_factory=ScriptResults)
     kept_models: dict[str, KeptModel] = field(default_factory=dict)  # for the best evaluations of scripts, by stage
+    uploaded_stage: str | None = None  # A learner has uploaded the evaluated weights of this stage's best model.
     lost_scores: list[ScriptScore] = field(default_factory=list)  # These are better, but their weights are gone.
     setting_warnings: list[str] = field(default_factory=list)  # The run has overridden these settings of scripts.
     mirror_step: Annotated[int | None, _help("Global step of the newest copy in the mirror.")] = None

@@ -52,6 +52,7 @@ from hf_diloco.syncer.learners.admission import Admission, JoinedRun
 from hf_diloco.syncer.learners.amendments import Amendments
 from hf_diloco.syncer.learners.auxiliary import AuxiliaryService
 from hf_diloco.syncer.learners.base_model import BaseFetch
+from hf_diloco.syncer.learners.best_upload import BestUpload
 from hf_diloco.syncer.learners.evaluation import EvaluationSchedule
 from hf_diloco.syncer.learners.evictions import Evictions, eviction_notice
 from hf_diloco.syncer.learners.progress import SharedProgress
@@ -168,6 +169,7 @@ class RunCoordinator:
             self.rounds.restore_final_step(saved.facts.global_step)
         self.view = RoundsView(self.rounds)
         self._had_stopped_early = saved is not None and resumption.history.final and saved.facts.has_stopped_early
+        self.best_upload = BestUpload(self.catalog, self.initial_model, run_spec.layout, links, run_directory)
         self.score_reports = ScoreReports(self.catalog, self.view, tape, links, run_directory.path)
         first_step = self.catalog.scale.step(self.outer_step)
         self.evaluations = EvaluationSchedule(self.view, links, tape, self.ledger, self.score_reports, first_step)
@@ -331,6 +333,7 @@ class RunCoordinator:
         """Record that a learner's connection has ended, unless the learner has already said goodbye."""
         self.score_reports.forget(learner_id)
         self.amendments.forget(learner_id)
+        self.best_upload.forget(learner_id)
         if self._is_connected(learner_id):
             preemption = self._preemptions.get(learner_id)
             goodbye = ms.Goodbye(reason=preemption or reason, for_good=False, preempted=preemption is not None)
@@ -385,6 +388,8 @@ class RunCoordinator:
         self.score_reports.observe(learner_id, message)
         if not self._is_connected(learner_id):
             self.amendments.take(learner_id, message, payload, self.run_spec.layout)
+            if self.score_reports.has_stayed(learner_id):
+                self.best_upload.take(learner_id, message, payload)
             return  # it has left, was rejected, or has not sent its Hello
         self.ledger.bytes_received += 0 if payload is None or isinstance(message, ms.Probe) else payload.numel()
         match message:

@@ -30,12 +30,12 @@ from hf_diloco.storage.migrations.streams import in_keys_of_run, missing_key_ver
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec, layout_of
-from hf_diloco.storage.saved_run import SavedRun, amend_latest, run_at_step
+from hf_diloco.storage.saved_run import SavedRun, amend_latest, latest_run, run_at_step
 from hf_diloco.storage.status_file import as_status, write_status
 from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.distribution import Distribution
-from hf_diloco.syncer.export.model_card import add_evaluation, add_selection, run_facts
+from hf_diloco.syncer.export.model_card import add_evaluation, add_selection, add_uploaded_selection, run_facts
 from hf_diloco.syncer.export.model_directory import export_checkpoint, export_model, prepare_export
 from hf_diloco.syncer.guarded_links import GuardedLinks
 from hf_diloco.syncer.history.extension import is_longer, longer_spec, spec_for_new_data
@@ -50,7 +50,7 @@ from hf_diloco.syncer.shards.remote import RemoteShards
 from hf_diloco.syncer.status.bottleneck import ProcessLoad
 from hf_diloco.syncer.status.builder import SyncerProcess, build_status, stored_status
 from hf_diloco.syncer.status.run_clock import RunClock
-from hf_diloco.syncer.status.scores import selected_checkpoint
+from hf_diloco.syncer.status.scores import selected_score
 from hf_diloco.syncer.suspension import Suspension
 
 logger = logging.getLogger(__name__)
@@ -254,14 +254,22 @@ class Syncer:
 
     def _export_selected(self) -> None:
         """Replace the last model with an earlier one that the script has selected. Call this after its last score."""
-        status = as_status(self.status())
-        if (kept := selected_checkpoint(status)) is None:
+        self._run.best_upload.close()
+        status, model_dir = as_status(self.status()), self._directory.model
+        if (score := selected_score(status)) is None:
             return
         self._serve(lambda: not self.mirror.is_uploading)  # An upload reads the files that are replaced here.
-        saved = run_at_step(self._directory, kept.named_step, kept.digest)
-        write = partial(export_checkpoint, saved, self._directory.model)
-        self._run.writes.retry(Write.EXPORT, write, self._wait_for_disk)
-        add_selection(self._directory.model, status, kept.named_step, kept.digest)
+        if score.stage == status.uploaded_stage:
+            final = latest_run(self._directory)
+            assert final is not None
+            saved = self._run.best_upload.applied_to(final)
+            complete_card = partial(add_uploaded_selection, model_dir, score)
+        else:
+            kept = status.kept_models[score.stage]
+            saved = run_at_step(self._directory, kept.named_step, kept.digest)
+            complete_card = partial(add_selection, model_dir, status, kept.named_step, kept.digest)
+        self._run.writes.retry(Write.EXPORT, partial(export_checkpoint, saved, model_dir), self._wait_for_disk)
+        complete_card()
         self.mirror.request_model_upload()
 
     def _save_amendments(self) -> None:

@@ -28,6 +28,7 @@ from hf_diloco.launcher.outcome import RunResult, caveats, cleanup_advice, progr
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.protocol.messages import BestModel
+from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.catalog.scores import Scores
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import latest_run, read_history
@@ -238,17 +239,11 @@ def test_best_model_of_a_lost_machine_is_saved_and_uploaded(run, hub, caplog, ac
 
 
 def test_downloaded_best_model_has_its_buffers(run):
-    def counting(run, accuracies, **arguments):
-        trainer = selecting(run, accuracies, **arguments)
-        trainer.model.register_buffer("count", torch.zeros(()))
-        trainer.model.register_forward_pre_hook(lambda model, _: model.count.add_(model.training) and None)
-        return trainer
-
     first = run()
-    first.train(counting(first, [0.9], max_steps=2))
+    first.train(with_counter(selecting(first, [0.9], max_steps=2)))
     shutil.rmtree(first.path / "out")
     second = run(may_extend=True)
-    second.train(trainer := scoring_download(counting(second, [0.6], max_steps=6), 0.9))
+    second.train(trainer := scoring_download(with_counter(selecting(second, [0.6], max_steps=6)), 0.9))
     assert trainer.model.count == 2
     assert_equal(trainer.model.state_dict(), weights_in(second.directory.model))
 
@@ -312,7 +307,7 @@ def test_learner_names_a_better_model_that_another_one_saves_elsewhere(tmp_path,
 
 
 @pytest.mark.parametrize("is_edited", [False, True])
-def test_extension_keeps_the_exact_final_model_unless_a_callback_has_edited_it(run, is_edited):
+def test_extension_keeps_the_final_model_with_the_edits_of_callbacks(run, is_edited):
     class Prunes(TrainerCallback):
         def on_step_end(self, args, state, control, model, **kwargs):
             if is_edited and control.should_training_stop:
@@ -321,10 +316,61 @@ def test_extension_keeps_the_exact_final_model_unless_a_callback_has_edited_it(r
     first = run()
     first.train(selecting(first, [0.9], Prunes(), max_steps=2))
     second = run(may_extend=True)
-    second.train(selecting(second, [], max_steps=4))
+    second.train(trainer := selecting(second, [], max_steps=4))
     (best,) = best_of(second)
     assert (best.value, best.weights.incarnation) == (0.9, 1)
-    assert ("within about 1 step" if is_edited else "holds the evaluated weights") in summary(second)
+    assert "holds the evaluated weights." in summary(second)
+    assert_equal(weights_in(second.directory.model), weights_in(trainer.state.best_model_checkpoint))
+    assert bool(second.directory.load_status().uploaded_stage) == is_edited, "an exact copy needs no upload"
+
+
+def with_counter(trainer):
+    """Give a Trainer's model a buffer that counts its training batches."""
+    trainer.model.register_buffer("count", torch.zeros(()))
+    trainer.model.register_forward_pre_hook(lambda model, _: model.count.add_(model.training) and None)
+    return trainer
+
+
+@pytest.mark.parametrize("has_stand_in", [True, False])
+def test_best_model_is_uploaded_and_reaches_an_empty_disk_after_the_run(run, monkeypatch, has_stand_in):
+    """A learner that trains alone evaluates steps that are not merged, so the syncer never has those weights."""
+    monkeypatch.setattr("hf_diloco.protocol.learner.last_upload._PART_BYTES", 4096)
+    if not has_stand_in:
+        monkeypatch.setattr(Catalog, "_with_stand_in", lambda self, entry, earlier: entry)
+    first = run()
+    first.train(trainer := with_counter(selecting(first, [0.9], max_steps=6)))
+    weights = weights_in(trainer.state.best_model_checkpoint)
+    assert weights["count"] == 2
+    assert_equal(weights_in(first.directory.model), weights)
+    assert "stored here: the evaluated weights\n" in (first.directory.model / "README.md").read_text()
+
+    shutil.rmtree(first.path / "out")
+    second = run(may_extend=True)
+    second.train(latecomer := scoring_download(with_counter(selecting(second, [], max_steps=6)), 0.9))
+    latecomer.save_model()
+    for directory in (second.path / "out", second.directory.model):
+        assert_equal(weights_in(directory), weights)
+    assert summary(second).endswith("holds the evaluated weights. `hf-diloco export` gives the last model.")
+
+
+def test_upload_is_deleted_when_an_extension_ends_with_a_better_model(run):
+    first = run()
+    first.train(selecting(first, [0.5], max_steps=4))
+    assert (first.directory.evaluated / "uploaded").is_dir()
+    second = run(may_extend=True)
+    second.train(trainer := selecting(second, [0.9], max_steps=6, eval_steps=6, save_steps=6))
+    assert_equal(weights_in(second.directory.model), dict(trainer.model.state_dict()))
+    assert not (second.directory.evaluated / "uploaded").exists()
+
+
+def test_result_stays_the_syncers_copy_if_the_upload_cannot_be_stored(run, monkeypatch):
+    failing = Mock(side_effect=OSError("No space left on device"))
+    monkeypatch.setattr("hf_diloco.syncer.learners.best_upload.save_file", failing)
+    run = run()
+    run.train(selecting(run, [0.9], max_steps=4))
+    assert failing.call_count == 1
+    assert "holds global weights within about" in summary(run)
+    assert not (run.directory.evaluated / "uploaded").exists()
 
 
 @pytest.mark.parametrize("deleted", ["_gone-back", "_best"])

@@ -430,7 +430,7 @@ def train_alone(run, errors, **arguments):
 
 def test_resume_that_trains_nothing_keeps_and_uploads_best_model(run, hub):
     best = train_alone(first := run(), [0.9, 0.5, 0.8], max_steps=3)
-    assert not torch.equal(best["lm_head.weight"], weights(first.directory.model)["lm_head.weight"])
+    assert not torch.equal(best["lm_head.weight"], first.syncer.model()[0]["lm_head.weight"])
     train_alone(run(may_extend=True), [0.8] * 3, max_steps=3, push_to_hub=True)
     ((_, uploaded),) = hub.uploads
     for found in (uploaded, weights(first.path / "out")):

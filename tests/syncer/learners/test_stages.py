@@ -13,7 +13,7 @@ from hf_diloco.storage.status_file import KeptModel, Status
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.learners.score_reports import ScoreReports
 from hf_diloco.syncer.status.offers import script_results
-from hf_diloco.syncer.status.scores import selected_checkpoint
+from hf_diloco.syncer.status.scores import selected_score
 
 pytestmark = pytest.mark.fast
 
@@ -83,7 +83,7 @@ def test_oldest_set_that_is_evaluated_until_the_end_selects_the_model(syncer, fi
         syncer.report("abc".index(data), data, 2.0, model="final")
     kept = {data: KeptModel(checkpoint_step=step, is_exact=True, steps_ahead=0) for step, data in enumerate("abc")}
     status = Status(state="finished", script_results=script_results(syncer.catalog), kept_models=kept)
-    assert selected_checkpoint(status) == kept[expected]
+    assert selected_score(status).stage == expected
     assert syncer.best[0] == (expected, 1.0)
 
 

@@ -125,6 +125,7 @@ class TrainerAdapter:
         )
         missed = MissedTraining(objects["model"])
         member.learner.load_own_checkpoint = partial(load_own_checkpoint, weakref.proxy(trainer), weakref.proxy(member))
+        self._evaluations.before_join(member)
         member.join()
         missed.record_join(member.num_missed_steps)
         self._hooks.callback(member.end)

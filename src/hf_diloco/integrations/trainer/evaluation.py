@@ -66,6 +66,11 @@ class Evaluations:
         # Trainer's step and best metric when it took that evaluation.
         self._before_latest: tuple[int, float | None] = -1, None
 
+    def before_join(self, member: Membership) -> None:
+        """Keep the connection for the best model, because a learner leaves a finished run while it joins."""
+        if isinstance(member.learner, Leader) and self._trainer.args.load_best_model_at_end:
+            member.learner.reports.expects_last_evaluation = True
+
     def begin(self, member: Membership) -> None:
         """Continue the selection of the best model after joining the run. Call this on all ranks."""
         args = self._trainer.args
@@ -89,9 +94,11 @@ class Evaluations:
             self._is_best_global = self._best.score.model != "local"
 
     def load_best_of_run(self, member: Membership, *, has_checkpoint: bool) -> bool:
-        """Load the syncer's best model if it beats Trainer's, and return whether it does. Call this on all ranks."""
-        best = self._best.to_download(member) if self._trainer.args.load_best_model_at_end else None
-        if best is None:
+        """Exchange best models with the syncer, and return whether the syncer's is loaded. Call this on all ranks."""
+        if not self._trainer.args.load_best_model_at_end:
+            return False
+        self._best.upload(member, is_loaded=has_checkpoint)
+        if (best := self._best.to_download(member)) is None:
             return False
         logger.info("%s downloads the best model of the run", member)
         download = None

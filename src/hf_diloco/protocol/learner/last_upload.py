@@ -42,7 +42,7 @@ class LastUpload:
         self._large = large_names(sizes)
         self._oversized = oversized_names(sizes)
         groups = sizes.keys() - self._large, self._large - self._oversized, self._oversized
-        self._parts = [part for group in groups for part in _split(group, sizes)]
+        self._parts = [part for group in groups for part in split_into_parts(group, sizes)]
         self._connection = 0
         self._num_sent = 0
         self._num_earlier_receipts = 0
@@ -99,12 +99,13 @@ def amendment_parts(values: Mapping[str, Any]) -> Iterator[tuple[ms.AuxiliaryUpd
     """Yield the messages and the tensors that upload a script's changes to the final model's state."""
     sizes = {name: value.nbytes for name, value in values.items()}
     oversized = oversized_names(sizes)
-    for part in (*_split(sizes.keys() - oversized, sizes), *_split(oversized, sizes)):
+    for part in (*split_into_parts(sizes.keys() - oversized, sizes), *split_into_parts(oversized, sizes)):
         message = ms.AuxiliaryUpdate(occasion="finished", is_oversized=part[0] in oversized)
         yield message, {name: values[name] for name in part}
 
 
-def _split(names: Collection[str], sizes: Mapping[str, int]) -> Iterator[list[str]]:
+def split_into_parts(names: Collection[str], sizes: Mapping[str, int]) -> Iterator[list[str]]:
+    """Group the names of tensors, whose ``sizes`` are in bytes, so that each group makes a message of modest size."""
     part: list[str] = []
     num_bytes = 0
     for name in sorted(names):

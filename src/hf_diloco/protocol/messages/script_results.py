@@ -87,6 +87,29 @@ class BestModel(Message):
     checkpoint: str  # A learner that has not failed holds the model at this path. It is empty otherwise.
     description: str  # This includes the command that exports the model.
     digest: str = ""  # It identifies the syncer's copy. It is empty if there is none, or if the final model is best.
+    is_exact: bool = True  # The syncer has the evaluated weights themselves.
+
+
+class OfferBest(Message):
+    """Offers the best checkpoint after the goodbye, if the learner has one. The answer follows any ``BestModel``."""
+
+    score: Score | None
+
+
+class BestWanted(Message):
+    """Names the tensors that the syncer needs of an offered model."""
+
+    names: tuple[str, ...]
+
+
+class BestTensors(Message):
+    """Carries some of those tensors in safetensors format."""
+
+
+class BestReceived(Message):
+    """Answers :class:`BestTensors`."""
+
+    is_stored: bool  # Otherwise, the syncer does not want the rest.
 
 
 class NeedBestPart(Message):

@@ -4,9 +4,10 @@ Scores compete in *contests*. Each stage has one for the losses of ``--eval-ever
 
 1. Weights are *wanted* while a learner evaluates them, and while no better score of their contest has a checkpoint.
    Before any checkpoint is pruned, ``storage/evaluated.py`` makes theirs the content of ``evaluated/``.
-2. A checkpoint belongs to a score if it has the evaluated weights, or was written for that evaluation. Nothing is
-   uploaded, so the latter differs from them if a merge came first, or if they were a learner's local ones. Such
-   a *stand-in* does not replace an exact model that is nearer to the evaluated weights, because its score is unknown.
+2. A checkpoint belongs to a score if it has the evaluated weights, or was written for that evaluation. The latter
+   differs from them if a merge came first, or if they were a learner's local ones. Such a *stand-in* does not replace
+   an exact model that is nearer to the evaluated weights, because its score is unknown. At the end of the run, a
+   learner may *upload* the weights themselves (``syncer/learners/best_upload.py``), which then count as a checkpoint.
 3. A checkpoint is *due* when the global model reaches wanted weights. If the disk has no room for it, merges pause.
 4. Each contest *offers* its best score that has a checkpoint. A model is therefore *released* only when a better one is
    on disk, or when a rollback undoes it. A branch begins without scores.
@@ -51,6 +52,7 @@ class Offer(NamedTuple):
     score: ScriptScore
     checkpoint: StoredWeights | None
     saved: ScriptScore | None  # Of this score and the worse ones, it is the best that a script has saved.
+    is_uploaded: bool = False
 
 
 def checkpoint_of(weights: WeightsId | None, stored: Sequence[StoredWeights]) -> StoredWeights | None:
@@ -78,6 +80,7 @@ class Catalog:
         self.offers: list[Offer] = []
         self.lost: list[ScriptScore] = []
         self._ancestry = ancestry
+        self._uploaded: ScriptScore | None = None
         self._evaluating: dict[int, WeightsId] = {}  # by learner
         self._waiting: set[WeightsId] = set()  # These are wanted, and can still get a checkpoint.
         self._reached: set[WeightsId] = set()  # These wait for their checkpoint, however long the disk takes.
@@ -109,6 +112,11 @@ class Catalog:
         self.scores = scores
         if just_evaluated and not just_evaluated.digest:
             self._reached.add(just_evaluated)
+        self._settle()
+
+    def set_uploaded(self, score: ScriptScore | None) -> None:
+        """Record the score whose weights a learner has uploaded, or that there is none."""
+        self._uploaded = score
         self._settle()
 
     @property
@@ -173,13 +181,15 @@ class Catalog:
         saved = [entry for entry in ranking if entry.checkpoint]
         # Only its script can have a model whose weights are unknown, such as one from before the run.
         foreign = [entry for entry in lost if entry in saved and entry.weights is None]
-        best = next(iter([*foreign, *kept, *saved]), None)
+        uploaded = [entry for entry in ranking if self._uploaded and entry.is_of(self._uploaded)]
+        uploaded = [entry for entry in uploaded if not kept or entry.cost <= kept[0].cost][:1]
+        best = next(iter([*foreign, *uploaded, *kept, *saved]), None)
         if best is not None:
             best_saved = next((entry for entry in saved if entry.cost >= best.cost), None)
-            self.offers.append(Offer(best, self._checkpoint(best), best_saved))
+            self.offers.append(Offer(best, self._checkpoint(best), best_saved, best in uploaded))
         self.lost += [entry for entry in lost if best is None or entry.cost < best.cost]
         # While scores keep improving, the run has not reached the best one yet. The oldest is stored meanwhile.
-        return [*kept, *waiting[:1], *waiting[-1:], *lost]
+        return [*kept, *uploaded, *waiting[:1], *waiting[-1:], *lost]
 
     def _checkpoint(self, entry: ScriptScore) -> StoredWeights | None:
         """Return the checkpoint that has an entry's weights, or that was accepted as their stand-in."""

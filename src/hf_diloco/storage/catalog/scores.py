@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from hf_diloco.protocol.messages import ScriptEvaluated, WeightsId
+from hf_diloco.protocol.messages import Score, ScriptEvaluated, WeightsId
 
 # This many evaluation sets of a launch have their own stages, or one for each connected learner if that is more. Any
 # further set joins the first stage, because an unseeded sample gives every new process another one.
@@ -54,6 +54,11 @@ class ScriptScore(Struct, frozen=True, kw_only=True):
         if not self.metric:
             return self.loss or 0.0
         return -self.value if self.greater_is_better else self.value
+
+    def is_of(self, other: Score | ScriptScore) -> bool:
+        """Return whether two scores are the same result of the same weights, whichever learners have reported them."""
+        fields = ("metric", "stage", "value", "weights")
+        return all(getattr(self, name) == getattr(other, name) for name in fields)
 
 
 def periodic_score(

@@ -12,12 +12,13 @@ from hf_diloco.algorithm.rules import rule_of
 from hf_diloco.core.model_notes import ModelNotes
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.storage.catalog.catalog import Catalog
+from hf_diloco.storage.catalog.scores import ScriptScore
 from hf_diloco.storage.files import write_whole
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.status.accounting import Ledger
 from hf_diloco.syncer.status.offers import script_results
-from hf_diloco.syncer.status.scores import describe_kept, describe_score
+from hf_diloco.syncer.status.scores import EVALUATED_WEIGHTS, describe_kept, describe_score
 
 _EVALUATION_HEADING = "\n## Evaluation\n"
 # Emphasis, code, links, tables, the Hub's formulas and bare URLs. An underscore within a word has no meaning.
@@ -95,11 +96,17 @@ def add_selection(model_dir: Path, status: Status, step: int, digest: str | None
     for score in status.script_results.selected:
         kept = status.kept_models.get(score.stage)
         if kept is not None and (kept.named_step, kept.digest) == (step, digest):
-            lines += [
-                f"- best evaluation: {_as_text(describe_score(score))}\n",
-                f"- stored here: {describe_kept(kept)}\n",
-            ]
+            lines += _selection_lines(score, describe_kept(kept))
     _write_evaluation(model_dir, lines)
+
+
+def add_uploaded_selection(model_dir: Path, score: ScriptScore) -> None:
+    """Replace the evaluation in the card of a best model that a learner has uploaded."""
+    _write_evaluation(model_dir, _selection_lines(score, EVALUATED_WEIGHTS))
+
+
+def _selection_lines(score: ScriptScore, stored: str) -> list[str]:
+    return [f"- best evaluation: {_as_text(describe_score(score))}\n", f"- stored here: {stored}\n"]
 
 
 def _write_evaluation(model_dir: Path, lines: Sequence[str]) -> None:

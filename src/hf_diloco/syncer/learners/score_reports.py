@@ -1,11 +1,13 @@
 """Passes the learners' evaluations to the catalog and the tape, announces the best, and waits for the last."""
 
 import logging
+from dataclasses import replace
 from pathlib import Path
 
 from hf_diloco import timebase as time
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.syncer.ending.stages import RunPhase
 from hf_diloco.protocol.syncer.membership.hangs import HUNG_SECONDS
 from hf_diloco.protocol.syncer.membership.member_states import Connection
 from hf_diloco.protocol.syncer.view import RoundsView
@@ -14,7 +16,8 @@ from hf_diloco.storage.catalog.catalog import Catalog, Offer
 from hf_diloco.storage.catalog.scores import ScriptScore
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.export.best_parts import read_part
-from hf_diloco.syncer.status.offers import kept_model
+from hf_diloco.syncer.learners.best_upload import UPLOADED
+from hf_diloco.syncer.status.offers import has_evaluated_weights, kept_model
 from hf_diloco.syncer.status.scores import describe_best
 
 logger = logging.getLogger(__name__)
@@ -71,7 +74,9 @@ class ScoreReports:
             self._catalog.end_evaluation(learner_id)
         elif isinstance(message, ms.ScriptEvaluated):
             self._record_report(learner_id, message)
-        elif isinstance(message, ms.NeedBestPart) and learner_id in self._deadlines:
+        elif isinstance(message, ms.OfferBest):
+            self.poll()  # The learner takes the answer to mean that it has heard of the best model.
+        elif isinstance(message, ms.NeedBestPart) and message.digest != UPLOADED and self.has_stayed(learner_id):
             self._links.send([learner_id], ms.BestPart(), read_part(self._catalog, message))
         elif isinstance(message, ms.ScriptWarning):
             self._catalog.update(self._catalog.scores.with_warning(message.text))
@@ -83,6 +88,10 @@ class ScoreReports:
             member = self._rounds.members.get(learner_id)
             seconds = _UNCERTAIN_SECONDS if learner_id in self._uncertain else HUNG_SECONDS
             self._deadlines[learner_id] = time.monotonic() + (member.timeout(seconds) if member else seconds)
+
+    def has_stayed(self, learner_id: int) -> bool:
+        """Return whether a learner has kept its connection after its goodbye."""
+        return learner_id in self._deadlines
 
     def lowest_score(self, learner_id: int) -> float | None:
         """Return the score of ``--eval-every`` that a learner has to beat."""
@@ -112,11 +121,13 @@ class ScoreReports:
         holder = self._rounds.members.get(best.learner_id)
         has_failed = holder is None or holder.connection is Connection.ABSENT
         description = "\n".join(describe_best(best, kept_model(offer, self._catalog), self._run_dir))
+        digest = offer.checkpoint.weights.digest if offer.checkpoint and best.model != "final" else ""
         message = ms.BestModel(
             cost=best.cost,
             checkpoint="" if has_failed else best.checkpoint,
             description=description,
-            digest=offer.checkpoint.weights.digest if offer.checkpoint and best.model != "final" else "",
+            digest=UPLOADED if offer.is_uploaded else digest,
+            is_exact=has_evaluated_weights(offer),
         )
         for learner_id, stage in self._stages.items():
             if stage == best.stage and message != self._announced.get(learner_id):
@@ -175,6 +186,8 @@ class ScoreReports:
     def _enter_stage(self, learner_id: int, report: ms.ScriptEvaluated) -> str:
         """Return the stage in which the scores of a report are compared, and warn of other data."""
         scores = self._catalog.scores
+        if self._rounds.phase is RunPhase.FINISHED:  # A latecomer must not change which model is the result.
+            report = replace(report, first_syncer=0)
         stage = scores.stage_after(report, self._rounds.incarnation, num_learners=len(self._hosts))
         if stage != scores.stages.get(report.metric):
             self._tape.record(events.Stage(metric=report.metric, stage=stage))

@@ -5,14 +5,14 @@ from pathlib import Path
 
 from hf_diloco.storage.status_file import BetterModel, KeptModel, Status
 from hf_diloco.syncer.monitoring.formatting import count, loss, shorter, step_at
-from hf_diloco.syncer.status.scores import best_model_lines, export_advice, lost_score_lines, selected_checkpoint
+from hf_diloco.syncer.status.scores import best_model_lines, export_advice, lost_score_lines, selected_score
 
 _MAX_LEARNERS = 8
 
 
 def saved_loss_line(status: Status) -> str:
     """State the loss of the saved model, or return an empty string if the run does not evaluate."""
-    which = "last" if selected_checkpoint(status) else "saved"
+    which = "last" if selected_score(status) else "saved"
     if status.saved_model_loss is not None:
         return f"Evaluation loss of the {which} model: {status.saved_model_loss:.4f}"
     if not status.eval_every:
@@ -26,7 +26,7 @@ def saved_loss_line(status: Status) -> str:
 
 def better_model_lines(status: Status, run_dir: Path) -> list[str]:
     """Warn if an earlier model was clearly better than the saved one, and give the command that exports it."""
-    if (better := status.better_model) is None or selected_checkpoint(status):
+    if (better := status.better_model) is None or selected_score(status):
         return []
     when = step_at(better.outer_step, status)
     lines = [f"The saved model is worse than that of {when}, whose loss was {loss(better.loss)}."]
@@ -40,7 +40,7 @@ def better_model_lines(status: Status, run_dir: Path) -> list[str]:
 def selection_lines(status: Status, model_dir: Path | None) -> list[str]:
     """Name the model that the script has selected, and tell it apart from the one that the syncer has saved."""
     lines = best_model_lines(status, shorter(model_dir.parent.resolve()) if model_dir else None)
-    if lines and model_dir and status.script_results.selected[0].model != "final" and not selected_checkpoint(status):
+    if lines and model_dir and status.script_results.selected[0].model != "final" and not selected_score(status):
         lines.append(f"{shorter(model_dir)} holds the last model, not the one that the script selected.")
     if model_dir and not lines:
         lines = _lowest_loss_lines(status, other_lowest_losses(status), shorter(model_dir.parent.resolve()))

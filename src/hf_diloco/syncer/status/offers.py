@@ -15,6 +15,8 @@ def describe_catalog(status: Status, catalog: Catalog) -> None:
     status.lost_scores = catalog.lost
     for offer in catalog.offers:
         score, kept = offer.score, kept_model(offer, catalog)
+        if offer.is_uploaded:
+            status.uploaded_stage = score.stage
         if kept and score.metric:
             status.kept_models[score.stage] = kept
         elif kept:
@@ -50,6 +52,14 @@ def script_results(catalog: Catalog) -> ScriptResults:
         stages=scores.stages,
         warnings=scores.warnings,
     )
+
+
+def has_evaluated_weights(offer: Offer) -> bool:
+    """Return whether the syncer has the very model of an offer, with its buffers."""
+    if offer.is_uploaded or offer.score.model == "final":
+        return True
+    found, weights = offer.checkpoint, offer.score.weights
+    return bool(found and weights and found.weights.digest == weights.digest and not found.has_other_buffers)
 
 
 def kept_model(offer: Offer, catalog: Catalog) -> KeptModel | None:

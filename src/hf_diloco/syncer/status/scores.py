@@ -10,6 +10,7 @@ from hf_diloco.storage.status_file import KeptModel, Status
 
 # If the syncer's checkpoint is further from the evaluated weights, the learner's is named too.
 _NEAR_STEPS = 10
+EVALUATED_WEIGHTS = "the evaluated weights"
 
 
 def values_of(score: ScriptScore) -> dict[str, float]:
@@ -43,15 +44,16 @@ def last_evaluation_line(status: Status) -> str:
     return f"Last evaluation by the script{remark}: {describe_score(latest)}"
 
 
-def selected_checkpoint(status: Status) -> KeptModel | None:
-    """Return the checkpoint that replaces the last model in ``RUN_DIR/model``, because the script ends with it."""
+def selected_score(status: Status) -> ScriptScore | None:
+    """Return the score whose model replaces the last one in ``RUN_DIR/model``, because the script ends with it."""
     results = status.script_results
     stage = max(results.stages.values(), key=lambda one: (one.incarnation, one.loads_best), default=None)
     if status.state != "finished" or stage is None or not stage.loads_best:
         return None
     name = stage.deciding_name(results.recent)
-    is_earlier = any(score.stage == name and score.model != "final" for score in results.selected)
-    return status.kept_models.get(name) if is_earlier else None
+    if name != status.uploaded_stage and name not in status.kept_models:
+        return None
+    return next((score for score in results.selected if score.stage == name and score.model != "final"), None)
 
 
 def best_model_lines(status: Status, run_dir: Path | None = None) -> list[str]:
@@ -61,8 +63,13 @@ def best_model_lines(status: Status, run_dir: Path | None = None) -> list[str]:
         label = "Best model of another stage or evaluation set" if lines else "Best model"
         kept = status.kept_models.get(score.stage)
         first, *rest = describe_best(score, kept, run_dir)
-        if run_dir and kept and kept is selected_checkpoint(status):
-            rest[0] = f"{run_dir / 'model'} holds {describe_kept(kept)}. `hf-diloco export` gives the last model."
+        if run_dir and score == selected_score(status):
+            held = EVALUATED_WEIGHTS
+            if kept is None or score.stage == status.uploaded_stage:
+                rest = []
+            else:
+                held, rest = describe_kept(kept), rest[1:]
+            rest.insert(0, f"{run_dir / 'model'} holds {held}. `hf-diloco export` gives the last model.")
         lines += [f"{label}: {first}", *rest]
     return lines
 
@@ -113,7 +120,7 @@ def describe_kept(kept: KeptModel) -> str:
     buffers = ", but with the run's buffers (such as batch norm statistics), so their score may differ"
     remark = buffers if kept.has_other_buffers else ""
     if kept.is_exact:
-        return f"the evaluated weights{remark}"
+        return f"{EVALUATED_WEIGHTS}{remark}"
     num_steps = max(math.ceil(abs(kept.steps_ahead)), 1)
     return f"global weights within about {num_steps:,} step{'s' * (num_steps > 1)} of the evaluated ones{remark}"
 

@@ -6,6 +6,7 @@ best one. Trainer would then select a new best model, and ``save_total_limit`` w
 
 import contextlib
 import logging
+import math
 import os
 import shutil
 import weakref
@@ -26,6 +27,7 @@ from hf_diloco.integrations.trainer.saving.directories import KEPT_BEST, checkpo
 from hf_diloco.integrations.trainer.stage import EvaluationStage, metric_name
 from hf_diloco.learner.leader import Leader
 from hf_diloco.protocol.ancestry import Relation
+from hf_diloco.protocol.learner.last_upload import split_into_parts
 from hf_diloco.protocol.messages import BestModel, Score, WeightsId
 from hf_diloco.storage.files import link_tree
 from hf_diloco.storage.migrations.learner_checkpoints import OTHER_PLACES_OF_BEST
@@ -86,6 +88,21 @@ class BestCheckpoint:
             self._forget()
         if is_lost or is_outdone:
             self.restore(member, stage)
+
+    def upload(self, member: Membership, *, is_loaded: bool) -> None:
+        """Send the model to the syncer, if it ``is_loaded`` from the best checkpoint of the run and is wanted."""
+        reports = member.learner.reports if isinstance(member.learner, Leader) else None
+        is_earlier = is_loaded and self.score is not None and self.score.model != "final"
+        wanted = reports.offer_best(self.score if is_earlier else None, member.shutdown.interrupted) if reports else ()
+        if not (wanted := member.data.gather(wanted)[0]):
+            return
+        logger.info("%s uploads the best model of the run", member)
+        sizes = {name: 4 * math.prod(stored.shape) for name, stored in member.parameters.run_tensors().items()}
+        for names in split_into_parts(sizes.keys() & wanted, sizes):
+            values = member.parameters.read_whole(names)
+            is_stored = reports is not None and reports.upload_best(values, member.shutdown.interrupted)
+            if not member.data.gather(is_stored)[0]:
+                return
 
     def to_download(self, member: Membership) -> BestModel | None:
         """Return the run's best model if this learner must download it. If it cannot, say how to get that model."""

@@ -1,0 +1,171 @@
+"""Takes the best model from the learner that has saved it, if the syncer's own copy is only near it or is missing.
+
+The syncer keeps the global model of the moment at which it hears of an evaluation. A merge may have come first, and a
+learner that trains alone evaluates steps that are not merged yet. So, once the run has finished:
+
+1. A learner whose script has loaded its best checkpoint sends ``OfferBest``, unless it knows of an exact copy.
+2. The syncer answers ``BestWanted`` with the names of the tensors that it needs, which may be none.
+3. The learner sends them in ``BestTensors`` messages, each of which is answered by ``BestReceived``.
+
+The model thus crosses the link once in a run, and not after each improvement. Its files stay in ``evaluated/``, so that
+a finished run that is opened again, or is extended without finding a better model, has the same result.
+"""
+
+import contextlib
+import logging
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+from torch import Tensor
+
+from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.packing import pack_tensors
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.links.base import SyncerLinks
+from hf_diloco.protocol import messages as ms
+from hf_diloco.storage.catalog.catalog import Catalog
+from hf_diloco.storage.catalog.scores import ScriptScore
+from hf_diloco.storage.checkpoint import load_tensors
+from hf_diloco.storage.files import flush, write_whole
+from hf_diloco.storage.global_model.auxiliary import of_model
+from hf_diloco.storage.global_model.initialization import InitialModel
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.saved_run import SavedRun
+from hf_diloco.syncer.status.offers import has_evaluated_weights
+
+logger = logging.getLogger(__name__)
+
+UPLOADED = "uploaded"  # This names the directory, and is the digest by which learners ask for the model.
+_SCORE_FILE = "score.json"  # It is written last.
+
+
+@dataclass
+class _Transfer:
+    learner_id: int
+    score: ScriptScore
+    missing: set[str]
+
+
+@dataclass(frozen=True)
+class _UploadedRun(SavedRun):
+    """A checkpoint whose model is replaced. In an export, auxiliary tensors take precedence over the fragments."""
+
+    uploaded: dict[str, Tensor]
+
+    @property
+    def auxiliary_tensors(self) -> dict[str, Tensor]:
+        return self._auxiliary("constants") | self.uploaded
+
+
+class BestUpload:
+    """The syncer's side of ``ReportingLink.offer_best``."""
+
+    def __init__(
+        self, catalog: Catalog, model: InitialModel, layout: FragmentLayout, links: SyncerLinks, run: RunDirectory
+    ) -> None:
+        self._catalog = catalog
+        self._model = model
+        self._layout = layout
+        self._links = links
+        self._directory: Path = run.evaluated / UPLOADED
+        self._transfer: _Transfer | None = None
+        self._is_closed = False
+        with contextlib.suppress(OSError, msgspec.DecodeError, DiLoCoError):  # A damaged model is uploaded again.
+            score = msgspec.json.decode((self._directory / _SCORE_FILE).read_bytes(), type=ScriptScore)
+            if self._tensors().keys() >= layout.shapes.keys():
+                catalog.set_uploaded(score)
+
+    def take(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
+        """Handle a message that follows a goodbye."""
+        if isinstance(message, ms.OfferBest):
+            self._links.send([learner_id], ms.BestWanted(names=self._begin(learner_id, message.score)))
+        elif isinstance(message, ms.BestTensors):
+            self._links.send([learner_id], ms.BestReceived(is_stored=self._store(learner_id, payload)))
+        elif isinstance(message, ms.NeedBestPart) and message.digest == UPLOADED:
+            self._links.send([learner_id], ms.BestPart(), self._read_part(message.fragment_index))
+
+    def forget(self, learner_id: int) -> None:
+        """Give up the upload of a learner whose connection has ended."""
+        if self._transfer is not None and self._transfer.learner_id == learner_id:
+            self._discard()
+
+    def close(self) -> None:
+        """Accept no more uploads, because the result is about to be written, and delete one that is not needed."""
+        self._is_closed = True
+        if not any(offer.is_uploaded for offer in self._catalog.offers):
+            self._discard()
+
+    def applied_to(self, saved: SavedRun) -> SavedRun:
+        """Return a checkpoint of the run with the uploaded model in place of its own."""
+        return _UploadedRun(saved.checkpoint, saved.run_spec, saved.facts, self._tensors())
+
+    def _begin(self, learner_id: int, score: ms.Score | None) -> tuple[str, ...]:
+        """Begin to take an offered model, and return the names of its tensors. Return none if it is not needed."""
+        entries = self._catalog.scores.entries
+        entry = next((one for one in entries if score is not None and one.is_of(score)), None)
+        if entry is None or not self._is_needed(entry):
+            return ()
+        self._discard()
+        names = {*self._layout.shapes, *of_model(self._model.auxiliary.changed)}
+        self._transfer = _Transfer(learner_id, entry, names)
+        logger.info("[syncer] Learner %d uploads the best model, because the syncer has no exact copy.", learner_id)
+        return tuple(sorted(names))
+
+    def _is_needed(self, entry: ScriptScore) -> bool:
+        scores = self._catalog.scores
+        if self._is_closed or entry.stage not in [one.deciding_name(scores.recent) for one in scores.stages.values()]:
+            return False
+        if self._transfer is not None and self._transfer.score.cost <= entry.cost:
+            return False
+        offer = next(one for one in self._catalog.offers if one.score.contest == entry.contest)
+        return entry.cost < offer.score.cost or (entry.cost == offer.score.cost and not has_evaluated_weights(offer))
+
+    def _store(self, learner_id: int, payload: Tensor | None) -> bool:
+        transfer = self._transfer
+        if transfer is None or transfer.learner_id != learner_id or self._is_closed:
+            return False
+        try:
+            values = self._model.auxiliary.unpack(payload, self._layout.shapes)
+            path = self._directory / f"{len(transfer.missing)}.safetensors"
+            self._directory.mkdir(parents=True, exist_ok=True)
+            save_file(values, path)
+            flush(path)
+            transfer.missing -= values.keys()
+            if not transfer.missing:
+                write_whole(self._directory / _SCORE_FILE, msgspec.json.encode(transfer.score).decode())
+                self._transfer = None
+                self._catalog.set_uploaded(transfer.score)
+        except (DiLoCoError, OSError, SafetensorError) as error:
+            logger.warning("[syncer] The best model of learner %d cannot be stored: %s", learner_id, error)
+            self._discard()
+            return False
+        return True
+
+    def _discard(self) -> None:
+        self._transfer = None
+        self._catalog.set_uploaded(None)
+        with contextlib.suppress(OSError):  # A crash must not leave a part of the model that looks complete.
+            (self._directory / _SCORE_FILE).unlink()
+        shutil.rmtree(self._directory, ignore_errors=True)
+
+    def _tensors(self) -> dict[str, Tensor]:
+        tensors: dict[str, Tensor] = {}
+        for path in self._directory.glob("*.safetensors"):
+            tensors |= load_tensors(path)
+        return tensors
+
+    def _read_part(self, fragment_index: int | None) -> Tensor | None:
+        """Return the payload of a ``BestPart``, or None if a better model is replacing this one."""
+        if not any(offer.is_uploaded for offer in self._catalog.offers):
+            return None
+        tensors = self._tensors()
+        if fragment_index is None:
+            return pack_tensors({name: value for name, value in tensors.items() if name not in self._layout.shapes})
+        slices = self._layout.fragments[fragment_index].slices
+        parts = [tensors[one.name].flatten().narrow(0, one.first_value, one.num_parameters) for one in slices]
+        return torch.cat(parts).view(torch.uint8)
