@@ -199,7 +199,6 @@ class Merged(_Message, frozen=True):
     update_seconds: float = 0.0  # spent on checking and adding the updates
     disk_seconds: float = 0.0  # spent on the journal and on waiting for a checkpoint
     arithmetic: str = "tensor"
-    rebase: ms.Rebase | None = None  # This lacks the versions that the shard has lost.
     update_size: float | None = None
 
 

@@ -21,14 +21,15 @@ class ReplacedVersions:
         self._copies: dict[int, dict[Version, Tensor | Path]] = defaultdict(dict)
 
     def save(self, fragment_index: int, version: Version, value: Tensor) -> None:
-        """Store a copy of a fragment."""
+        """Store a copy of a fragment. A merge needs it, so it takes reserved memory if the disk has no room either."""
         copies = self._copies[fragment_index]
-        if self._directory is None or value.nbytes <= spare_memory_bytes():
-            copies[version] = new_buffer(len(value)).copy_(value)
-            return
-        path = self._directory / str(fragment_index) / f"replaced-{version.outer_step}"
-        write_copy(path, value)
-        copies[version] = path
+        if self._directory is not None and value.nbytes > spare_memory_bytes():
+            path = self._directory / str(fragment_index) / f"replaced-{version.outer_step}"
+            write_copy(path, value)
+            if path.exists():
+                copies[version] = path
+                return
+        copies[version] = new_buffer(len(value)).copy_(value)
 
     def load(self, fragment_index: int, version: Version) -> Tensor | None:
         """Return a version of a fragment, or ``None`` if it is missing or damaged."""

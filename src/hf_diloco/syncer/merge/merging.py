@@ -1,6 +1,5 @@
 """Executes merges. The same implementation is used for training, simulation and replay."""
 
-import logging
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import replace
@@ -13,11 +12,10 @@ from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.divergence import rebase_
 from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.core.memory import MERGE_CACHE_BYTES, new_buffer
-from hf_diloco.errors import MessageError
+from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.protocol import messages as ms
+from hf_diloco.storage.global_model.copy_files import DIRECTORY
 from hf_diloco.storage.global_model.state import GlobalState
-
-logger = logging.getLogger(__name__)
 
 _NOT_FINITE = "it contains NaN or infinite values"
 _LARGEST_NORM = 1e18  # squares and outer steps of this size are still far from the fp32 limit of 3e38
@@ -86,32 +84,27 @@ class MergeExecutor:
         formats: ms.Formats | None = None,
         rebase: ms.Rebase | None = None,
         damping: Damping | None = None,
-    ) -> ms.Rebase | None:
-        """Close a round and apply the outer step. ``updates`` maps learner IDs to update IDs.
-
-        Returns the part of ``rebase`` that was carried out, which a replay needs.
-        """
+    ) -> None:
+        """Close a round and apply the outer step. ``updates`` maps learner IDs to update IDs."""
         merged = self._sums[round_id].result() if round_id in self._sums else None
         diverged = self._diverged_sums[round_id].result() if round_id in self._diverged_sums else None
         if rebase is not None and diverged is not None:
-            rebase = self._rebase(fragment_index, diverged, rebase)
+            self._rebase(fragment_index, diverged, rebase)
         self._keep_versions(fragment_index, rebase.kept if rebase else ())
         self._state.merge(fragment_index, merged, version, updates, shares, diverged, formats, damping)
         self.discard(round_id)
-        return rebase
 
-    def _rebase(self, index: int, mean_distance: Tensor, rebase: ms.Rebase) -> ms.Rebase:
-        applied = []
+    def _rebase(self, index: int, mean_distance: Tensor, rebase: ms.Rebase) -> None:
         for version, weight in rebase.weights:
             earlier = self._state.replaced.load(index, version)
             if earlier is None:
-                logger.warning("[syncer] A copy of fragment %d is lost, so a model is averaged in inexactly.", index)
-                continue
+                raise DiLoCoError(
+                    f"A copy of fragment {index} in {DIRECTORY}/ is damaged, so an update cannot be merged. Check the "
+                    "disk, and resume the run. The learners then send their steps again."
+                )
             current = self._state.published[index]
             for distance, old, new in zip(slabs(mean_distance), slabs(earlier), slabs(current), strict=True):
                 rebase_(distance, old, new, weight)
-            applied.append((version, weight))
-        return rebase._replace(weights=tuple(applied))
 
     def _keep_versions(self, index: int, versions: Collection[ms.Version]) -> None:
         state = self._state

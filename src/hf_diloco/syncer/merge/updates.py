@@ -55,7 +55,7 @@ def round_event(
         arithmetic=report.arithmetic,
         shares=action.shares,
         formats=action.formats,
-        rebase=report.rebase,
+        rebase=action.rebase,
         damping=action.damping,
         damping_obstacle=action.damping_obstacle,
         update_size=report.update_size,

@@ -180,9 +180,8 @@ class FragmentOwner:
         self._evict_differences()
         if command.copies is not None:
             self.state.keep_copies(index, command.copies)
-        rebase = None
         if command.updates:
-            rebase = self._executor.merge(
+            self._executor.merge(
                 command.round,
                 index,
                 command.version,
@@ -209,7 +208,6 @@ class FragmentOwner:
             update_seconds=collected.update_seconds,
             disk_seconds=started_at - collected.requested_at + time.monotonic() - merged_at,
             arithmetic=self.state.arithmetic.name,
-            rebase=rebase,
             update_size=self.state.update_sizes[index] if command.updates else None,
         )
         self._syncing.append(_Syncing(report, merged_at, index, difference, written))
