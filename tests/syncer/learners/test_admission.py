@@ -3,6 +3,7 @@
 import itertools
 import math
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -216,6 +217,22 @@ def test_schedules_of_loops_whose_steps_count_batches_are_compared(options, says
     admission = check(first, scheduled("polynomial", 800, 200, counts_batches=True, **options))
     assert admission.warnings == ()
     assert admission.rejection_reason is None if says is None else says in admission.rejection_reason
+
+
+@pytest.mark.parametrize(("warmup", "is_admitted"), [(9, False), (10, True), (22, True), (23, False)])
+def test_warm_up_of_a_loop_whose_schedule_has_no_length_is_compared(warmup, is_admitted):
+    def ramp(step, num_warmup_steps):
+        return min(step / num_warmup_steps, 1.0)
+
+    def learner(steps, warmup):
+        optimizer = torch.optim.AdamW([torch.ones(1)])
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, partial(ramp, num_warmup_steps=warmup))
+        training = describe_training(optimizer, scheduler, steps, counts_batches=True)
+        return replace(hello(steps, 2), training=training)
+
+    admission = check(learner(400, 10), learner(800, warmup))
+    assert admission.warnings == ()
+    assert admission.rejection_reason is None if is_admitted else "warm-up" in admission.rejection_reason
 
 
 def test_length_keeps_its_unit():

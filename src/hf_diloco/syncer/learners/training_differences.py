@@ -89,6 +89,7 @@ def _restored(name: str, own: tuple[float, ...], shared: tuple[float, ...], fact
 def _shape_differences(own: TrainingSpec, shared: TrainingSpec) -> Iterator[Difference]:
     """Compare two schedules of the same kind by their values, which their options change."""
     has_same_length, length_ratio = own.num_steps == shared.num_steps, _length_ratio(own, shared)
+    is_run_length_unknown = not shared.num_steps
     phases = {}
     if not _has_same_warmup(own, shared):
         phases["warm-up"] = own.warmup_steps, shared.warmup_steps
@@ -97,7 +98,7 @@ def _shape_differences(own: TrainingSpec, shared: TrainingSpec) -> Iterator[Diff
     for name, (own_steps, shared_steps) in phases.items():
         clause = _clause(name, f"{own_steps} steps", f"{shared_steps} steps")
         if has_same_length or length_ratio is None:
-            yield _other_shape(clause, is_certain=has_same_length)
+            yield _other_shape(clause, is_certain=has_same_length or not is_run_length_unknown)
         elif not _follows_length(own_steps, shared_steps, length_ratio):
             yield _other_shape(clause, is_certain=True)
     yield from _curve_differences(own, shared)
@@ -137,9 +138,9 @@ def _option_differences(own: TrainingSpec, shared: TrainingSpec) -> Iterator[Dif
 
 def _length_ratio(own: TrainingSpec, shared: TrainingSpec) -> float | None:
     """Return the learner's steps for each of the run's, if both are known. Without a curve, they may count batches."""
-    if own.num_steps and shared.num_steps and own.curve and shared.curve:
-        return own.num_steps / shared.num_steps
-    return own.scheduled_steps / shared.scheduled_steps if own.scheduled_steps and shared.scheduled_steps else None
+    if own.scheduled_steps and shared.scheduled_steps and not (own.curve and shared.curve):
+        return own.scheduled_steps / shared.scheduled_steps
+    return own.num_steps / shared.num_steps if own.num_steps and shared.num_steps else None
 
 
 def _other_shape(clause: str, *, is_certain: bool) -> Difference:
