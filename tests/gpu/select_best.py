@@ -63,12 +63,12 @@ def main():
         metric, loaded = train(directory / "ddp", "ddp", max_steps, 0.5, learner_id)
         assert (metric, distance(best, loaded)) == (0.9, 0)
 
-    train(directory / "fsdp2", "fsdp2", 2, 0.9)
+    _, best = train(directory / "fsdp2", "fsdp2", 2, 0.9)
     if RANK == 1:  # This node is replaced, so the ranks need the syncer's copy of the model.
         shutil.rmtree(directory / "fsdp2" / "node-1")
     metric, loaded = train(directory / "fsdp2", "fsdp2", 5, 0.5)
     selected = load_file(directory / "fsdp2" / "run" / "model" / "model.safetensors")
-    assert (metric, distance(selected, loaded)) == (0.5, 0)
+    assert (metric, distance(selected, loaded), distance(best, loaded)) == (0.5, 0, 0)
     os._exit(0)  # a process with FSDP2 and gloo may abort in its regular shutdown
 
 

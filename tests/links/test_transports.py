@@ -158,6 +158,7 @@ def test_syncer_refuses_rpc_until_a_new_fork_server_works(stack, fork_servers, m
     fork_servers.get(timeout=DEADLINE_SECONDS)[0].kill()
     replacement, report = fork_servers.get(timeout=DEADLINE_SECONDS)
     assert rpc._admit(1, {}, "here") == transports.Ending("the syncer is not ready")
+    assert not [one for one in caplog.records if one.levelname == "WARNING" and "not ready" in one.getMessage()]
     if fault == "fails":
         report({"op": "unsupported", "text": "The self-test failed."})
     else:

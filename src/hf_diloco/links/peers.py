@@ -16,6 +16,7 @@ from hf_diloco.protocol.shards import peer_name, peer_role
 
 logger = logging.getLogger(__name__)
 
+NOT_READY = Ending("the syncer is not ready")  # The peer tries again.
 _MAX_PEERS = 1024
 _MAX_NAME_CHARACTERS = 200
 _REPEAT_WARNING_SECONDS = 10.0
@@ -72,7 +73,7 @@ class Peers:
         if len(self._current) >= _MAX_PEERS:
             return Ending(f"the syncer has reached its limit of {_MAX_PEERS} connections")
         if self.is_closed:
-            return Ending("the syncer is not ready")
+            return NOT_READY
         other = self._current.get(request["learner_id"])
         if other is None or other.incarnation == request["incarnation"]:
             return None
@@ -93,7 +94,7 @@ class Peers:
         text += refusal.reason
         last_text, last_time = self._last_refusal
         if text != last_text or time.monotonic() - last_time > _REPEAT_WARNING_SECONDS:
-            logger.warning("[syncer] %s", text)
+            logger.log(logging.INFO if refusal == NOT_READY else logging.WARNING, "[syncer] %s", text)
             self._last_refusal = (text, time.monotonic())
         return refusal
 

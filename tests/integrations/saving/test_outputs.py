@@ -5,6 +5,7 @@ import threading
 from concurrent.futures import Future
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -194,6 +195,14 @@ def test_weight_files_saved_one_by_one_are_all_kept(tmp_path):
         with staged(tmp_path, 0, Result(True, joined_at=0.0)) as staging:
             (staging / name).write_text(name)
     assert [path.read_text() for path in sorted(tmp_path.glob("model*"))] == names
+
+
+@pytest.mark.parametrize(("is_preempted", "level"), [(True, "WARNING"), (False, "INFO")])
+def test_checkpoint_of_a_requested_stop_is_no_warning(caplog, is_preempted, level):
+    caplog.set_level("INFO", "hf_diloco")
+    shutdown = Mock(_preemption=Mock(requested=lambda: is_preempted))
+    Shutdown.exit(shutdown, lambda: "checkpoint-2", lambda: None)
+    assert [one.levelname for one in caplog.records if "saved in checkpoint-2" in one.getMessage()] == [level]
 
 
 def test_global_model_is_not_restored_if_another_rank_loaded_best():

@@ -136,12 +136,13 @@ class Shutdown:
 
     def exit(self, save: Callable[[], str | None] | None, close: Callable[[], None]) -> NoReturn:
         """Handle a preemption: send the unmerged steps, ``save`` a checkpoint, ``close`` the learner and exit."""
+        level = logging.WARNING if self._preemption.requested() else logging.INFO  # else the user stops the run
         self.drain()
         path = save() if save is not None and self.has_state_to_save else None
         self.depart()
         close()
         what = "no checkpoint is saved" if path is None else f"its checkpoint is saved in {path}"
-        logger.warning("%s %s; the process ends", self, what)
+        logger.log(level, "%s %s; the process ends", self, what)
         self._preemption.exit()
 
     def drain(self) -> None:

@@ -15,7 +15,7 @@ from hf_diloco.links.host.buffers import BufferPool
 from hf_diloco.links.host.channel import Channel
 from hf_diloco.links.host.helper import Helper
 from hf_diloco.links.host.loop import Loop, tick_seconds
-from hf_diloco.links.peers import Peer, Peers
+from hf_diloco.links.peers import NOT_READY, Peer, Peers
 from hf_diloco.links.port import handshake
 from hf_diloco.links.port.acceptor import Route
 from hf_diloco.links.torch_rpc import FORK_SERVER, SERVER_ROLE, START_SECONDS
@@ -209,7 +209,7 @@ class RpcService:
         if self._problem:
             return self._peers.refuse(request, address, Ending(f"RPC failed on the syncer: {self._problem}", "no_rpc"))
         if not self._is_ready:
-            return self._peers.refuse(request, address, Ending("the syncer is not ready"))
+            return self._peers.refuse(request, address, NOT_READY)
         try:
             ours, theirs = socket.socketpair()
         except OSError as error:
