@@ -40,8 +40,13 @@ from hf_diloco.syncer.status.offers import has_evaluated_weights
 
 logger = logging.getLogger(__name__)
 
-UPLOADED = "uploaded"  # This names the directory, and is the digest by which learners ask for the model.
+UPLOADED = "uploaded"  # This names the directory, and begins the digest by which learners ask for the model.
 _SCORE_FILE = "score.json"  # It is written last.
+
+
+def upload_digest(score: ScriptScore) -> str:
+    """Name an uploaded model, so that a download cannot continue with the one that replaces it."""
+    return f"{UPLOADED} {score.stage} {score.cost}"
 
 
 @dataclass
@@ -86,8 +91,8 @@ class BestUpload:
             self._links.send([learner_id], ms.BestWanted(names=self._begin(learner_id, message.score)))
         elif isinstance(message, ms.BestTensors):
             self._links.send([learner_id], ms.BestReceived(is_stored=self._store(learner_id, payload)))
-        elif isinstance(message, ms.NeedBestPart) and message.digest == UPLOADED:
-            self._links.send([learner_id], ms.BestPart(), self._read_part(message.fragment_index))
+        elif isinstance(message, ms.NeedBestPart) and message.digest.startswith(UPLOADED):
+            self._links.send([learner_id], ms.BestPart(), self._read_part(message))
 
     def forget(self, learner_id: int) -> None:
         """Give up the upload of a learner whose connection has ended."""
@@ -159,13 +164,13 @@ class BestUpload:
             tensors |= load_tensors(path)
         return tensors
 
-    def _read_part(self, fragment_index: int | None) -> Tensor | None:
-        """Return the payload of a ``BestPart``, or None if a better model is replacing this one."""
-        if not any(offer.is_uploaded for offer in self._catalog.offers):
+    def _read_part(self, request: ms.NeedBestPart) -> Tensor | None:
+        """Return the payload of a ``BestPart``, or None if a better model is replacing the requested one."""
+        if request.digest not in [upload_digest(offer.score) for offer in self._catalog.offers if offer.is_uploaded]:
             return None
         tensors = self._tensors()
-        if fragment_index is None:
+        if request.fragment_index is None:
             return pack_tensors({name: value for name, value in tensors.items() if name not in self._layout.shapes})
-        slices = self._layout.fragments[fragment_index].slices
+        slices = self._layout.fragments[request.fragment_index].slices
         parts = [tensors[one.name].flatten().narrow(0, one.first_value, one.num_parameters) for one in slices]
         return torch.cat(parts).view(torch.uint8)

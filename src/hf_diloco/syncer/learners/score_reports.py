@@ -16,7 +16,7 @@ from hf_diloco.storage.catalog.catalog import Catalog, Offer
 from hf_diloco.storage.catalog.scores import ScriptScore
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.export.best_parts import read_part
-from hf_diloco.syncer.learners.best_upload import UPLOADED
+from hf_diloco.syncer.learners.best_upload import UPLOADED, upload_digest
 from hf_diloco.syncer.status.offers import has_evaluated_weights, kept_model
 from hf_diloco.syncer.status.scores import describe_best
 
@@ -76,8 +76,9 @@ class ScoreReports:
             self._record_report(learner_id, message)
         elif isinstance(message, ms.OfferBest):
             self.poll()  # The learner takes the answer to mean that it has heard of the best model.
-        elif isinstance(message, ms.NeedBestPart) and message.digest != UPLOADED and self.has_stayed(learner_id):
-            self._links.send([learner_id], ms.BestPart(), read_part(self._catalog, message))
+        elif isinstance(message, ms.NeedBestPart) and not message.digest.startswith(UPLOADED):
+            if self.has_stayed(learner_id):
+                self._links.send([learner_id], ms.BestPart(), read_part(self._catalog, message))
         elif isinstance(message, ms.ScriptWarning):
             self._catalog.update(self._catalog.scores.with_warning(message.text))
         elif learner_id in self._deadlines or (isinstance(message, ms.Goodbye) and message.will_evaluate):
@@ -126,7 +127,7 @@ class ScoreReports:
             cost=best.cost,
             checkpoint="" if has_failed else best.checkpoint,
             description=description,
-            digest=UPLOADED if offer.is_uploaded else digest,
+            digest=upload_digest(best) if offer.is_uploaded else digest,
             is_exact=has_evaluated_weights(offer),
         )
         for learner_id, stage in self._stages.items():
