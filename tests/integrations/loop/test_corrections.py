@@ -9,7 +9,7 @@ from support.children import DEADLINE_SECONDS
 from test_attached_loop import NUM_EPOCHS, Script, accelerator, break_at_last_step, epochs, own_iterator
 
 from hf_diloco import DiLoCo, DiLoCoPlugin
-from hf_diloco.errors import DiLoCoWarning
+from hf_diloco.errors import DiLoCoWarning, IncompleteResultError
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.reporting_link import ReportingLink
 from hf_diloco.processes.target import NOT_ATTACHABLE
@@ -59,6 +59,18 @@ def test_correction_that_is_not_saved_fails_the_learner(run, accelerator, monkey
     monkeypatch.setattr(ReportingLink, "_deliver", lambda *_: False)
     epochs(Clips(accelerator(run())))
     assert failures == [NOT_ATTACHABLE]
+
+
+@pytest.mark.parametrize("loop", [epochs, break_at_last_step])
+def test_correction_that_is_not_saved_raises_without_a_guard(run, accelerator, monkeypatch, tmp_path, loop):
+    def train_and_save(script):
+        loop(script)
+        script.accelerator.save_model(script.model, tmp_path / "out")
+
+    monkeypatch.setattr(Leader, "has_peers", True)
+    monkeypatch.setattr(ReportingLink, "_deliver", lambda *_: False)
+    with pytest.raises(IncompleteResultError, match="make the same change"):
+        train_and_save(Clips(accelerator(run())))
 
 
 def block(run, script, learner_id=0):

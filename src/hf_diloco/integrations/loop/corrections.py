@@ -4,7 +4,6 @@ Merges do not preserve a bound or a mask. But the final global parameters arrive
 then corrects those. The result reaches the syncer as an amendment. See :mod:`hf_diloco.syncer.learners.amendments`.
 """
 
-import logging
 from typing import Any
 
 import torch
@@ -13,14 +12,12 @@ from torch import Tensor
 from hf_diloco.core.device_copies import Download
 from hf_diloco.core.packing import is_finite
 from hf_diloco.data.tokens import UncopiedHook
+from hf_diloco.errors import IncompleteResultError
 from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.shared.saving.last_edits import LastEdits
 from hf_diloco.integrations.shared.saving.weight_edits import is_edit
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.model.stored import is_plain, local_shard
-from hf_diloco.processes import lifecycle
-from hf_diloco.processes.target import NOT_ATTACHABLE
-
-logger = logging.getLogger(__name__)
 
 _EARLY_STEPS = (2, 3)  # the first step of a warm-up changes nothing
 _PROBE_EVERY = 10  # steps, because a bound may be reached late. A probe reads the weights twice.
@@ -39,7 +36,8 @@ class Corrections:
     def __init__(self, member: Membership) -> None:
         self.has_loaded_weights = False
         self._member = member
-        self._link = member.learner.reports if isinstance(member.learner, Leader) else None
+        self._is_leader = isinstance(member.learner, Leader)
+        self._edits = LastEdits(member)
         self._probe: tuple[int, Tensor] | None = None  # a step, and the checksums after it
         self._pending: list[tuple[int, Download]] = []
         self._corrected_steps: set[int] = set()
@@ -56,14 +54,14 @@ class Corrections:
         """Record the weights with which the script continues after this process's step ``number``."""
         self._probe = None
         self.has_loaded_weights = False
-        if self._link is None or self._member.has_ended:
+        if not self._is_leader or self._member.has_ended:
             return
         if number in _EARLY_STEPS or (number % _PROBE_EVERY == 0 and not self._corrected_steps):
             self._probe = number, self._checksums()
 
     def compare(self) -> None:
         """Compare the weights with the recorded ones. Call this before the next step or merge changes them."""
-        if self._link is None or self._member.has_ended:
+        if not self._is_leader or self._member.has_ended:
             return
         if self._probe is not None:
             (number, checksums), self._probe = self._probe, None
@@ -72,15 +70,18 @@ class Corrections:
             number, has_changed = self._pending.pop(0)
             if has_changed.result():
                 self._corrected_steps.add(number)
-                self._link.expects_amendment = True
+                self._edits.expect()
 
     def is_amendment_due(self) -> bool:
         """Return whether the syncer waits for :meth:`amend`. Call this on all ranks."""
-        is_due = self._link is not None and self._link.expects_amendment and self._member.holds_global
-        return any(self._member.data.gather(is_due))
+        return any(self._member.data.gather(self._edits.are_expected and self._member.holds_global))
 
     def amend(self) -> None:
-        """Accept the script's correction of the final model, and upload it if it is due. Call this on all ranks."""
+        """Accept the script's correction of the final model, and upload it if it is due. Call this on all ranks.
+
+        Raises:
+            IncompleteResultError: The syncer has not saved it, and no guard can fail the learner later.
+        """
         member = self._member
         if any(member.data.gather(self.has_loaded_weights)):
             return
@@ -95,15 +96,13 @@ class Corrections:
             return
         member.learner.checksums = checksums
         member.has_edited_final_model = True
-        link = self._link
-        if link is not None and link.expects_amendment and not link.amend(values, member.shutdown.interrupted):
-            problem = (
-                f"The loop has changed {names[0]!r} after its last step, but the syncer has not confirmed that it is "
-                "saved, so RUN_DIR/model may lack the change. Use the model that the script saves."
+        if self.is_amendment_due():
+            self._edits.upload(values)
+        if self._edits.must_raise:
+            raise IncompleteResultError(
+                f"RUN_DIR/model may lack what the loop has changed in {names[0]!r} after its last step. Load that "
+                "model and make the same change."
             )
-            logger.warning("%s %s", member, problem)
-            lifecycle.report_incomplete(problem, NOT_ATTACHABLE)
-        member.learner.wait_for_leader()
 
     def close(self) -> None:
         """Remove the hooks, and cancel the amendment."""
@@ -113,8 +112,7 @@ class Corrections:
 
     def cancel(self) -> None:
         """Tell a syncer that is still waiting that there is no amendment."""
-        if self._link is not None and self._link.expects_amendment:
-            self._link.amend({}, self._member.shutdown.interrupted)
+        self._edits.cancel()
 
     def _after_load(self, *_: object) -> None:
         self.has_loaded_weights = True

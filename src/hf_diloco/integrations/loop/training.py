@@ -13,7 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.tokens import UncopiedHook
-from hf_diloco.errors import ConfigError, LearnerRefusedError, UnsupportedError
+from hf_diloco.errors import ConfigError, IncompleteResultError, LearnerRefusedError, UnsupportedError
 from hf_diloco.integrations.loop.after_run import AfterRun
 from hf_diloco.integrations.loop.contract import MAX_LOCAL_STEPS, SET_LENGTH, Contract
 from hf_diloco.integrations.loop.length import Length, given_length, inferred_length
@@ -429,6 +429,8 @@ class AttachedTraining:
 
     @uncompiled
     def _before_save(self) -> None:
+        if isinstance(self._error, IncompleteResultError):  # The loop has ended, so no batch is left to raise it.
+            raise self._error
         self._release_step()
         self._saved_after = self._num_trained if self._after_run is None else 0
         if self._after_run is not None:

@@ -107,7 +107,6 @@ class TrainerSession:
         hooks.callback(self.stale_copies.release)
         self.warnings = StepWarnings(trainer, member, self.missed_steps)
         self.last_step = LastStep(trainer.callback_handler, member)
-        hooks.callback(self.last_step.report_unsaved)
         self.loss = RecentLoss(trainer)
         self.clipping = TrainerClipping(trainer, member.learner)
         hooks.callback(self.clipping.restore_limit)

@@ -3,23 +3,16 @@
 Their edits reach the syncer as an amendment. See :mod:`hf_diloco.syncer.learners.amendments`.
 """
 
-import logging
 from collections.abc import Callable
 
-import torch.distributed as dist
 from torch import Tensor
 from transformers.trainer_callback import CallbackHandler
 
-from hf_diloco.core.packing import is_finite
 from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.shared.saving.last_edits import LastEdits
 from hf_diloco.integrations.trainer.callbacks.missed_steps import is_own_code
-from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.model.changes import ChangeDetector
 from hf_diloco.learner.model.stored import Stored, checksum, is_plain, local_shard
-from hf_diloco.processes import lifecycle
-from hf_diloco.processes.target import NOT_ATTACHABLE
-
-logger = logging.getLogger(__name__)
 
 # These can come between the last `on_step_end` and `on_train_end`.
 _LATER_EVENTS = ("on_log", "on_prediction_step", "on_evaluate", "on_save", "on_epoch_end")
@@ -31,22 +24,23 @@ class LastStep:
     def __init__(self, handler: CallbackHandler, member: Membership) -> None:
         self._member = member
         self._parameters = member.parameters
-        self._link = member.learner.reports if isinstance(member.learner, Leader) else None
-        self._shapes = {name: stored.shape for name, stored in member.parameters.run_tensors().items()}
+        self._edits = LastEdits(member)
         self._state_changes = ChangeDetector(self._state())
         self._final_buffers: dict[str, int] = {}  # checksums, because a sample misses a sparse write
         self._is_expected = False  # The syncer will wait for an amendment, but the final model has not arrived yet.
         self._is_watching = False
         self._checksums: dict[str, int] = {}  # of the trained weights, after the latest event
-        self._unsaved: set[str] = set()
-        self._values: dict[str, Tensor] = {}
-        self._has_lost_edit = False
-        self.must_raise = False  # An edit is lost, and no guard can fail the learner after its script has ended.
+        self._values: dict[str, Tensor] = {}  # of the edited tensors
         self.awaits_train_end = False  # Trained weights are edited, and that event may still swap them back.
         methods = [getattr(callback, event, None) for callback in handler.callbacks for event in _LATER_EVENTS]
         self.has_later_callbacks = any(member.data.gather(any(map(is_own_code, methods))))
         if self.has_later_callbacks and not member.has_ended:
             self._expect_amendment()
+
+    @property
+    def must_raise(self) -> bool:
+        """Whether an edit is lost, and no guard can fail the learner after its script has ended."""
+        return self._edits.must_raise
 
     def finish_first(self, ending: Callable[[], None]) -> None:
         """Call ``ending`` now, unless training changes frozen parameters, whose last values all must average."""
@@ -58,8 +52,7 @@ class LastStep:
 
     def _expect_amendment(self) -> None:
         self._is_expected = True
-        if self._link is not None:
-            self._link.expects_amendment = True
+        self._edits.expect()
 
     def watch(self) -> bool:
         """Begin to look for edits if the final model has arrived, and return whether they are still collected."""
@@ -87,10 +80,9 @@ class LastStep:
         if edited := self._edited_weights():
             self._global_checksums, learner.checksums = learner.checksums, self._checksums
             self.awaits_train_end = True
-        self._unsaved = edited | self._on_any_rank(self._changed_state())
-        self._values = self._parameters.read_whole(self._unsaved)
+        self._values = self._parameters.read_whole(edited | self._on_any_rank(self._changed_state()))
         if not self.awaits_train_end:
-            self._upload()
+            self._edits.upload(self._values)
 
     def _edited_weights(self) -> set[str]:
         self._checksums = self._parameters.checksums()
@@ -101,32 +93,8 @@ class LastStep:
         """Upload the edits, without the trained weights if a callback has restored the global ones."""
         # If the edit has not touched the shard of rank 0, the checksums cannot show a swap.
         if self._checksums != self._global_checksums and self._parameters.checksums() == self._global_checksums:
-            self._unsaved -= self._checksums.keys()
-        self._upload()
-
-    def _upload(self) -> None:
-        values = {name: one for name, one in self._values.items() if name in self._unsaved}
-        finite = {name: one for name, one in values.items() if is_finite(one)}
-        usable = {name: one for name, one in finite.items() if one.shape == self._shapes.get(name)}
-        if self._link is not None and self._link.amend(usable, self._member.shutdown.interrupted):
-            self._unsaved -= usable.keys()
-        self._has_lost_edit = not self._unsaved.isdisjoint(finite)
-        self.must_raise = self._link is not None and self._has_lost_edit and not lifecycle.is_guarded()
-        if dist.is_initialized():  # `on_train_end` may destroy the process group.
-            self._member.learner.wait_for_leader()
-            self.must_raise = any(self._member.data.gather(self.must_raise))
-
-    def report_unsaved(self) -> None:
-        """Tell the user about an unsaved edit. If it was finite, the learner also fails when its script ends."""
-        if not self._unsaved or self._link is None:
-            return
-        problem = (
-            f"A callback has changed {min(self._unsaved)!r} at the last step, but the syncer has not confirmed that it "
-            "is saved, so RUN_DIR/model may lack the change. Use the model that the script saves."
-        )
-        logger.warning("%s %s", self._member, problem)
-        if self._has_lost_edit:
-            lifecycle.report_incomplete(problem, NOT_ATTACHABLE)
+            self._values = {name: one for name, one in self._values.items() if name not in self._checksums}
+        self._edits.upload(self._values)
 
     def _on_any_rank(self, names: set[str]) -> set[str]:
         return set().union(*self._member.data.gather(names))
