@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from transformers import Adafactor
 
-from hf_diloco.errors import DiLoCoWarning
+from hf_diloco.errors import UnsupportedError
 from hf_diloco.learner.optimizer.step_scaling import StepScaling
 from hf_diloco.learner.optimizer.warm_up import MOST_STEPS, has_optimizer_state, warm_up, warm_up_steps
 from hf_diloco.protocol.schedule import Schedule
@@ -240,8 +240,11 @@ def test_adafactor_continues_its_own_schedule_at_the_runs_step(options, rate):
     assert unused not in optimizer.state
 
 
-def test_optimizer_with_its_own_rate_gets_one_warning():
-    _, optimizer = halved(Adafactor)
-    with pytest.warns(DiLoCoWarning, match="Adafactor computes its own rate"):
+def test_optimizer_with_its_own_rate_is_refused_before_it_ignores_a_factor():
+    weight, optimizer = halved(Adafactor)
+    with pytest.raises(UnsupportedError, match=r"Adafactor computes its own rate.*relative_step=False"):
         optimizer.step()
+    assert weight.item() == 0
+    weight, optimizer = halved(Adafactor, lr=0.1, relative_step=False, scale_parameter=False)
     optimizer.step()
+    assert weight.item() == pytest.approx(-0.05)

@@ -1,7 +1,6 @@
 """Applies the run's schedule to the steps of the inner optimizer."""
 
 import math
-import warnings
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -9,7 +8,7 @@ from typing import Any
 
 import torch
 
-from hf_diloco.errors import DiLoCoWarning
+from hf_diloco.errors import UnsupportedError
 from hf_diloco.learner.optimizer.damped_rate import DampedRate
 from hf_diloco.learner.optimizer.joint import members_of
 from hf_diloco.learner.optimizer.momentum import MomentumScaling
@@ -60,7 +59,6 @@ class StepScaling:
         self._members = [_Member(one, DampedRate(one), RaisedBeta(one)) for one in members_of(optimizer) or [None]]
         self._hooks = ExitStack()
         self._limit_factor = 1.0
-        self._has_warned = False
 
     @property
     def damping(self) -> DampedRate:
@@ -99,8 +97,8 @@ class StepScaling:
             self.before_step()
             self._limit_factor = self._limit_of(optimizer)
         if (factor := self.schedule.undamped_factor * self._limit_factor) != 1:
+            _check_follows_factor(optimizer, factor)
             change_rates(optimizer, lambda rate: rate * factor)
-            self._warn_of_own_rates(optimizer, factor)
         scheduled = largest_rate(optimizer)
         member.undamped_rate = None if scheduled is None else scheduled * factor
 
@@ -119,16 +117,14 @@ class StepScaling:
         unit = initial if isinstance(initial, float) and initial > 0 else 1.0
         return self.script_rate.step(rate / unit, self.schedule.rate_limit)
 
-    def _warn_of_own_rates(self, optimizer: Any, factor: float) -> None:
-        groups = optimizer.param_groups
-        if not self._has_warned and any(group["lr"] is None or group.get("relative_step") for group in groups):
-            self._has_warned = True
-            warnings.warn(
-                f"The run multiplies the learning rate by {factor:g}, but {type(optimizer).__name__} computes "
-                "its own rate and ignores this. Give it an explicit lr (for Adafactor, with relative_step=False).",
-                DiLoCoWarning,
-                stacklevel=2,
-            )
+
+def _check_follows_factor(optimizer: Any, factor: float) -> None:
+    if any(group["lr"] is None or group.get("relative_step") for group in optimizer.param_groups):
+        raise UnsupportedError(
+            f"The run multiplies the learning rate by {factor:g}, but {type(optimizer).__name__} computes its own rate "
+            "and would ignore this. Resume the run with --lr-scale 1, or start a new run whose optimizer has an "
+            "explicit lr (for Adafactor, with relative_step=False)."
+        )
 
 
 def largest_rate(optimizer: Any) -> float | None:
