@@ -116,6 +116,28 @@ def test_limit_of_a_script_with_the_wrong_length_ends_with_it(limit):
     assert corrected.step() == 1
 
 
+def test_process_that_lacks_steps_takes_the_rate_of_the_most_advanced(limit):
+    fast, slow = Process(limit, 0, decay), Process(limit, 1, decay)
+    slow.train(20)
+    fast.train(60)
+    slow._scaling.script_rate.lacks_steps = slow._scaling.script_rate.falls_by_steps = True
+    assert slow.step() == pytest.approx(decay(59), rel=0.06)
+    assert not limit.are_all_behind
+    limit.forget(0)
+    assert limit.are_all_behind
+    limit.forget(1)
+    assert not limit.are_all_behind
+
+
+def test_rates_are_behind_until_a_restarted_process_has_caught_up(limit):
+    Process(limit, 0, decay).train(70)
+    restarted = Process(limit, 0, decay, is_late=True)
+    restarted.train(60)
+    assert limit.are_all_behind
+    restarted.train(15)
+    assert not limit.are_all_behind
+
+
 def test_first_change_is_reported_once(limit, caplog):
     process = Process(limit, 0, by_epoch)
     process.train(20)

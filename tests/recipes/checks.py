@@ -324,6 +324,18 @@ class Comparison:
             yield f"time: the job trains for {seconds:.0f} s, and one of its machines alone for {alone_seconds:.0f} s"
 
 
+def check_refused_rates(job: Job, refused: list[Script]) -> Iterator[str]:
+    """Check that scripts which were stopped for their own count had a higher rate than one machine has there."""
+    for script in refused:
+        attempt = script.attempt
+        last = attempt.steps[-1]
+        alone = train_alone(job.recipe_that_counts()).steps
+        share = count(step for step in job.steps if step.ended_at <= last.ended_at) / count(alone)
+        expected = alone[min(int(share * len(alone)), len(alone) - 1)].scheduled_rate
+        if attempt.recipe.rate_source != "own count" or last.scheduled_rate <= (1 + _LIMIT_TOLERANCE) * expected:
+            yield f"refusal: {script.process.name} has the rate {last.scheduled_rate:.3g}, one machine {expected:.3g}"
+
+
 def check_exits(job: Job) -> Iterator[str]:
     """Check that all processes have ended as they do on one machine, and that there is a model."""
     syncer = job.syncers[-1]

@@ -16,7 +16,7 @@ from fault_simulation.services import hf_diloco
 from fault_simulation.threads import Event, Thread
 from greenlet import getcurrent
 
-from hf_diloco.errors import LearnerRefusedError, SyncerUnreachableError
+from hf_diloco.errors import LearnerRefusedError, SyncerUnreachableError, UnsupportedError
 from hf_diloco.integrations.autoattach import hooks
 from hf_diloco.launcher.learner import as_variables
 from hf_diloco.storage.run_directory import RunDirectory
@@ -113,6 +113,9 @@ class Script(Program):
         except (torch.OutOfMemoryError, SyncerUnreachableError, LearnerRefusedError) as error:
             print(error)
             return 1
+        except UnsupportedError as error:
+            print(error)
+            return error.exit_code
         isolation.run_exit_handlers()
         return exit_code
 

@@ -134,6 +134,14 @@ def scaled_rate(job: Job) -> Expected:
     return Expected(rate_factor=0.5)
 
 
+def rate_of_the_run(job: Job) -> Expected:
+    """Compute the rate from the run's step, after learners that cannot divide their batch have fallen behind."""
+    job.start()
+    _read(job, r"no learner's count has kept up.*hf_diloco\.recipe_step")
+    _restart(job, replace(job.scenario.recipe, rate_source="recipe_step"))
+    return Expected(2 * _NUM_STEPS, 2 * _NUM_EXAMPLES, rate_factor=math.sqrt(3))
+
+
 def _read(job: Job, pattern: str) -> tuple:
     """Wait until a terminal shows the pattern, and return the text that matches and the numbers in its groups."""
 
@@ -215,6 +223,7 @@ CASES = [
     ),
     *(Case(follow, "trainer", 1, _BY_STEPS) for follow in (length_of_run, length_of_learner)),
     *(Case(follow, "explicit", 1, _BY_STEPS) for follow in (length_of_run, length_of_learner)),
+    Case(rate_of_the_run, "epochs", 3, _WHOLE | {"num_rows": _NUM_EXAMPLES, "rate_source": "own count"}, True),
 ]
 
 

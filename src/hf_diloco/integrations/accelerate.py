@@ -18,6 +18,7 @@ from hf_diloco.data.tokens import UncopiedHook
 from hf_diloco.errors import DiLoCoError, UnsupportedError
 from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.checkpoints import LoopCheckpoints
+from hf_diloco.integrations.loop.corrections import EarlyCorrections
 from hf_diloco.integrations.loop.data import LoopData
 from hf_diloco.integrations.loop.length import given_length
 from hf_diloco.integrations.loop.loaders import Batches, OwnBatches, find_original, intercept, set_pass_length
@@ -192,8 +193,12 @@ class DiLoCo:
             if session.data is not None:
                 cleanup.callback(set_pass_length, setup.dataloader, None)
             cleanup.override(setup.accelerator, "backward", self._backward)
+            if isinstance(setup.optimizer, AcceleratedOptimizer):  # Others may be wrapped by one that edits weights.
+                cleanup.override(setup.optimizer, "step", self._optimizer_step)
+                vars(setup.optimizer.step)["_wrapped_by_lr_sched"] = True  # otherwise a scheduler warns of the override
             self._cleanup = cleanup.pop_all()
         self._session = session
+        self._early_corrections = EarlyCorrections(session.member)
         if missed is not None:
             self._guard_saves(missed)
         self._loaded = {}
@@ -215,7 +220,8 @@ class DiLoCo:
 
         Raises:
             DiLoCoError: It was called before the ``with`` block.
-            UnsupportedError: The script does not step the scheduler with the optimizer.
+            UnsupportedError: The script does not step the scheduler with the optimizer, edits the weights before this
+                call, or lets its learning rate decay by a count that has fallen behind the run.
         """
         session = self._session
         if session is None:
@@ -232,6 +238,7 @@ class DiLoCo:
         is_update = session.num_pending > 0 and not session.member.has_ended
         if is_update:
             self._check_scheduler()
+            self._early_corrections.before_synchronizing()
             self._num_trained += session.num_pending
         if self._is_evaluating:
             self._trusts_mode = False
@@ -386,6 +393,17 @@ class DiLoCo:
         if self._session and self._session.data:
             self._session.data.mark_trained()
         return backward(self._session.scaled(loss) if self._session else loss, **kwargs)
+
+    def _optimizer_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        result = step(*args, **kwargs)
+        self._after_optimizer_step()
+        return result
+
+    @uncompiled
+    def _after_optimizer_step(self) -> None:
+        session = self._session
+        if session is not None and session.num_pending and not session.member.has_ended:
+            self._early_corrections.after_optimizer_step(self._num_trained + session.num_pending)
 
     def _guard_checkpoints(self) -> None:
         """Give this learner its own subdirectory in each checkpoint. Scripts save and load outside the block too."""

@@ -12,6 +12,7 @@ from typing import NamedTuple
 LENGTH_TOLERANCE = 0.05  # fraction of the run's steps, because shards differ slightly in size
 NEGLIGIBLE_SHARE = LENGTH_TOLERANCE / 2  # of the run's work, for which its end is not delayed by much
 NO_RATE_LIMIT = 0.0
+RATE_IS_BEHIND = -1.0  # A learner offers this instead of a limit if its script's count is behind the run.
 
 
 class TrainingSpec(NamedTuple):
@@ -114,6 +115,7 @@ class Schedule(NamedTuple):
     damping_factor: float = 1.0  # This is the part of `rate_factor` that the syncer makes up for.
     memory_factor: float = 1.0  # Adam's second moment spans this many times the steps. See algorithm/batch_scaling.py.
     examples_per_count: float = 1.0  # This is the unit in which the learner counts them. See `RecipeBatch`.
+    are_rates_behind: float = 0.0  # With 1, a learner has offered `RATE_IS_BEHIND`, and none offers a limit.
 
     @property
     def undamped_factor(self) -> float:

@@ -7,9 +7,10 @@ import torch
 from safetensors.torch import load_file
 from support.children import DEADLINE_SECONDS
 from test_attached_loop import NUM_EPOCHS, Script, accelerator, break_at_last_step, epochs, own_iterator
+from torch.optim.lr_scheduler import LambdaLR
 
 from hf_diloco import DiLoCo, DiLoCoPlugin
-from hf_diloco.errors import DiLoCoWarning, IncompleteResultError
+from hf_diloco.errors import DiLoCoWarning, IncompleteResultError, UnsupportedError
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.reporting_link import ReportingLink
 from hf_diloco.processes.target import NOT_ATTACHABLE
@@ -73,10 +74,13 @@ def test_correction_that_is_not_saved_raises_without_a_guard(run, accelerator, m
         train_and_save(Clips(accelerator(run())))
 
 
-def block(run, script, learner_id=0):
-    objects = script.accelerator, script.model, script.optimizer, script.scheduler
-    options = {"plugin": DiLoCoPlugin(syncer="explicit:1", learner_id=learner_id), "num_epochs": NUM_EPOCHS}
-    return DiLoCo(*objects, dataloader=script.loader, link=lambda: run.hub.connect(learner_id), **options)
+def options_of(run, script):
+    plugin = DiLoCoPlugin(syncer="explicit:1", learner_id=0)
+    return {"plugin": plugin, "num_epochs": NUM_EPOCHS, "dataloader": script.loader, "link": lambda: run.hub.connect(0)}
+
+
+def block(run, script):
+    return DiLoCo(script.accelerator, script.model, script.optimizer, script.scheduler, **options_of(run, script))
 
 
 def train_explicitly(diloco, script, after_step=lambda: None, after_loop=lambda: None):
@@ -88,7 +92,24 @@ def train_explicitly(diloco, script, after_step=lambda: None, after_loop=lambda:
         after_loop()
 
 
-def test_explicit_loop_corrects_the_final_model(run, accelerator):
+@pytest.mark.parametrize("has_peers", [True, False])
+def test_explicit_loop_may_correct_before_its_step_only_if_it_is_alone(run, accelerator, monkeypatch, has_peers):
+    monkeypatch.setattr(Leader, "has_peers", has_peers)
+    (run := run(wire_format="fp32")).thread.start()
+    script = Clips(accelerator(), lambda optimizer: LambdaLR(optimizer, lambda _: 1))
+    script.scheduler.step = script.clip
+    diloco = DiLoCo(script.accelerator, script.model, script.optimizer, **options_of(run, script))
+    if has_peers:
+        with pytest.raises(UnsupportedError, match=r"Move it after diloco\.step\(\)"):
+            train_explicitly(diloco, script)
+        assert len(script.rates) == 4
+    else:
+        train_explicitly(diloco, script)
+        assert script.model[0].weight[:, 0].abs().max() < 1e-6
+
+
+def test_explicit_loop_corrects_the_final_model(run, accelerator, monkeypatch):
+    monkeypatch.setattr(Leader, "has_peers", True)
     (run := run(outer_lr=0.5)).thread.start()
     script = Clips(accelerator())
     train_explicitly(block(run, script), script, after_step=script.clip)

@@ -30,6 +30,7 @@ from hf_diloco.integrations.loop.loaders import (
     set_pass_length,
 )
 from hf_diloco.integrations.loop.models import frozen_for_now, is_in_training_mode, trainable
+from hf_diloco.integrations.loop.other_loaders import OtherLoaders
 from hf_diloco.integrations.loop.trackers import init_trackers
 from hf_diloco.integrations.loop.training import AttachedTraining
 from hf_diloco.integrations.shared.membership import check_token, inner_optimizer
@@ -42,7 +43,6 @@ from hf_diloco.integrations.shared.setup.refusals import (
     reject,
     reject_loop,
     say,
-    say_once,
 )
 from hf_diloco.learner.model.parallelism import check_loop_parallelism
 from hf_diloco.learner.uncompiled import uncompiled
@@ -105,9 +105,11 @@ class AttachedLoop:
         self._loaded: dict[str, int] | None = None  # from load_state, for the next join
         self._is_joining = False
         self._reading: list[Any] = []  # the prepared dataloader of each loop that is running
+        self._other_loaders = OtherLoaders(self._reading)
         self._trainable: set[int] = set()  # ids of the parameters that were trainable when they were prepared
         self._has_trained = False  # on the last batch
         self._num_local_steps = 0  # before joining
+        self._num_reading_passes = 0  # over the training dataloader, before the first step
         self._trains_on_others = False  # whether the script also trains on other dataloaders
         self._was_in_training_mode = False
         self._trusts_mode = True
@@ -155,7 +157,8 @@ class AttachedLoop:
         """Yield the batches assigned to this learner when training, and the dataloader's own batches otherwise."""
         self._end_batch(loader, is_fed=False)
         set_pass_length(loader, None)
-        is_fed = self._expects_training(loader) and self._join(loader)
+        may_train = self._expects_training(loader) and self._join(loader)
+        is_fed = may_train and not self._repeats_reading_pass()
         number = 0
         self._reading.append(loader)
         try:
@@ -165,11 +168,15 @@ class AttachedLoop:
                     for batch in source:
                         number += 1
                         self._has_trained = False
+                        if self.training and not is_fed and torch.is_grad_enabled() and not self._is_evaluating():
+                            self._other_loaders.after_fetch(loader)
                         yield batch
                         self._end_batch(loader, is_fed=is_fed)
                         if self._only_reads() if is_fed else self._starts_training(loader):
                             break
                     else:
+                        if may_train and not is_fed and self.training and not self.training.has_stepped:
+                            self._num_reading_passes += 1
                         return
                 if not is_fed:
                     loader.end()  # Accelerate does this only after the last batch
@@ -207,9 +214,17 @@ class AttachedLoop:
     def _expects_training(self, loader: Any) -> bool:
         accelerator = self._accelerator
         expected = self.training.dataloader if self.training else likely_training_loader(accelerator._dataloaders)
-        # from_pretrained returns a model in evaluation mode, and some scripts train it that way.
-        evaluates = not self._in_training_mode() and self._was_in_training_mode and self._trusts_mode
+        evaluates = self._is_evaluating()
         return loader is expected and torch.is_grad_enabled() and bool(accelerator._optimizers) and not evaluates
+
+    def _is_evaluating(self) -> bool:
+        # from_pretrained returns a model in evaluation mode, and some scripts train it that way.
+        return not self._in_training_mode() and self._was_in_training_mode and self._trusts_mode
+
+    def _repeats_reading_pass(self) -> bool:
+        """Return whether a resumed script only read this pass the first time. It would look like skipped batches."""
+        has_stepped = self.training is not None and self.training.has_stepped
+        return not has_stepped and self._num_reading_passes < (self._loaded or {}).get("num_reading_passes", 0)
 
     def _only_reads(self) -> bool:
         """Return whether the loop only reads data, i.e. it has fetched several batches without a backward pass."""
@@ -225,10 +240,6 @@ class AttachedLoop:
             return False
         if loader is not training.dataloader:
             self._trains_on_others = True
-            say_once(
-                "the loop trains on several dataloaders. Only the first is distributed and counts towards the epochs. "
-                "Each learner reads the others in an order of its own."
-            )
             return False
         self._trusts_mode = False
         self._max_lookahead = None
@@ -247,6 +258,7 @@ class AttachedLoop:
             self._plugin,
             loader,
             reading=self._reading,
+            other_loaders=self._other_loaders,
             loaded=self._loaded,
             num_updates=min(self._num_local_steps, 1),
             save_checkpoint=self._save_unasked,
@@ -314,6 +326,8 @@ class AttachedLoop:
     def _save_state(self, save_state: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         training = self.training
         state = training.state_dict() if training else self._loaded or {"num_updates": 0}
+        if self._num_reading_passes:
+            state["num_reading_passes"] = self._num_reading_passes
         if training and training.is_idling and self._checkpoints.is_earlier(self._accelerator, output_dir, state):
             say(f"{output_dir} is kept as it was saved during training, because this step has trained nothing.")
             return Path(output_dir)

@@ -81,10 +81,21 @@ class Contract:
             self._reject(
                 "the loop trains on a second dataloader after the first, so its epochs cannot be divided among the "
                 "learners. Prepare one dataloader before the loop, for example of a ConcatDataset, or start a new run "
-                "with --total-steps, in which each learner reads the other dataloaders in full."
+                "with --total-steps, in which each learner reads the other dataloaders in full. Shuffle those."
             )
         if self._session.is_open:
             self._check_parameters()
+
+    def check_unshuffled_loader(self) -> None:
+        """Check an update of a loop that also trains on a dataloader with a fixed order. Call this on all ranks."""
+        session = self._session
+        if session.data is not None and session.member.has_peers() and not session.has_own_data:
+            self._reject(
+                "the loop also trains on a second dataloader, which is not shuffled, so all learners would read the "
+                "same batches from it. Create it with shuffle=True. If its examples belong to those of the first, or "
+                "if it reads a stream, prepare one dataloader for both, for example of a StackDataset or of "
+                "interleave_datasets. If it serves only to evaluate, fetch its batches inside torch.no_grad()."
+            )
 
     def check_schedule(self) -> None:
         """Check the schedulers after the loop's first two updates, which show how they are stepped."""

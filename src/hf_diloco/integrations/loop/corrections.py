@@ -12,7 +12,7 @@ from torch import Tensor
 from hf_diloco.core.device_copies import Download
 from hf_diloco.core.packing import is_finite
 from hf_diloco.data.tokens import UncopiedHook
-from hf_diloco.errors import IncompleteResultError
+from hf_diloco.errors import IncompleteResultError, UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.saving.last_edits import LastEdits
 from hf_diloco.integrations.shared.saving.weight_edits import is_edit
@@ -21,6 +21,7 @@ from hf_diloco.learner.model.stored import is_plain, local_shard
 
 _EARLY_STEPS = (2, 3)  # the first step of a warm-up changes nothing
 _PROBE_EVERY = 10  # steps, because a bound may be reached late. A probe reads the weights twice.
+_CHECK_ORDER_EVERY = 100  # steps, after which the early steps are probed again
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
 
 
@@ -57,7 +58,7 @@ class Corrections:
         if not self._is_leader or self._member.has_ended:
             return
         if number in _EARLY_STEPS or (number % _PROBE_EVERY == 0 and not self._corrected_steps):
-            self._probe = number, self._checksums()
+            self._probe = number, _checksums(self._member)
 
     def compare(self) -> None:
         """Compare the weights with the recorded ones. Call this before the next step or merge changes them."""
@@ -65,7 +66,7 @@ class Corrections:
             return
         if self._probe is not None:
             (number, checksums), self._probe = self._probe, None
-            self._pending.append((number, Download(self._checksums().ne(checksums).any())))
+            self._pending.append((number, Download(_checksums(self._member).ne(checksums).any())))
         while self._pending and self._pending[0][1].is_ready():
             number, has_changed = self._pending.pop(0)
             if has_changed.result():
@@ -126,9 +127,46 @@ class Corrections:
                 verdicts += [is_edit(value, values[name]) for value in before.values()]
         return all(verdicts)
 
-    def _checksums(self) -> Tensor:
-        # A tensor's version misses writes through `.data`, and a sum of floats would round small changes away.
-        shards = map(local_shard, self._member.parameters.trainable.values())
-        bits = [one.detach().view(_INTEGERS[one.element_size()]) for one in shards if is_plain(one)]
-        sums = [one.sum(dtype=one.dtype).to(bits[0].device, torch.int64) for one in bits]
-        return torch.stack(sums) if sums else torch.zeros(1)
+
+class EarlyCorrections:
+    """Refuses corrections between ``optimizer.step()`` and ``DiLoCo.step``, which the final model would replace.
+
+    The only learner of a run sends them with its last step. Call the methods on all ranks.
+    """
+
+    def __init__(self, member: Membership) -> None:
+        self._member = member
+        self._before: Tensor | None = None
+        self._changes: list[Download] = []
+
+    def after_optimizer_step(self, number: int) -> None:
+        """Record the weights that the optimizer has left in this process's step ``number``."""
+        if number % _CHECK_ORDER_EVERY in _EARLY_STEPS:
+            self._before = _checksums(self._member)
+
+    def before_synchronizing(self) -> None:
+        """Compare the weights with the recorded ones. The result is read a step later, when a GPU has it.
+
+        Raises:
+            UnsupportedError: The script has changed them in consecutive steps.
+        """
+        member = self._member
+        if self._before is not None:
+            self._changes.append(Download(_checksums(member).ne(self._before).any()))
+            self._before = None
+        elif len(self._changes) >= len(_EARLY_STEPS):
+            changes, self._changes = self._changes, []
+            if any(member.data.gather(all(change.result() for change in changes))) and member.has_peers():
+                raise UnsupportedError(
+                    "The loop changes the weights between optimizer.step() and diloco.step(). The last diloco.step() "
+                    "loads the global model, which would lack that change. Move it after diloco.step(), and resume "
+                    "the run."
+                )
+
+
+def _checksums(member: Membership) -> Tensor:
+    # A tensor's version misses writes through `.data`, and a sum of floats would round small changes away.
+    shards = map(local_shard, member.parameters.trainable.values())
+    bits = [one.detach().view(_INTEGERS[one.element_size()]) for one in shards if is_plain(one)]
+    sums = [one.sum(dtype=one.dtype).to(bits[0].device, torch.int64) for one in bits]
+    return torch.stack(sums) if sums else torch.zeros(1)

@@ -35,12 +35,14 @@ class LoopData:
         may_skip: Whether the script may skip batches. If True, the first step's batches repeat until it trains on them.
         counts_passes: Whether the script is known to start at the first epoch of the run. If True, a pass that would be
             empty uses one step of data from the next epoch, so that the script's epoch counter stays correct.
+        num_updates_in_pass: The optimizer steps that the loop has taken since the latest pass began.
     """
 
     def __init__(self, accelerator: Any, dataloader: Any, member: Membership, first_epoch: int = 0) -> None:
         assert member.feed is not None
         self.may_skip = member.learner.global_step > 0
         self.counts_passes = False
+        self.num_updates_in_pass = 0
         self.epoch = first_epoch  # the index of the epoch that the latest pass has read
         self.batch: Batch | None = None  # the latest one that the loop has received
         self._accelerator = accelerator
@@ -101,6 +103,7 @@ class LoopData:
         """Record that a batch has been trained on."""
         self.mark_trained()
         self._has_stepped |= has_stepped
+        self.num_updates_in_pass += has_stepped
         self.may_skip = False
 
     def check_reads(self) -> None:
@@ -133,6 +136,7 @@ class LoopData:
         self._put_back()
         self._is_probing = self._is_in_pass = True
         self._has_completed_pass = False
+        self.num_updates_in_pass = 0
         self._pass_end_step = None
         self._loader.begin()
         try:

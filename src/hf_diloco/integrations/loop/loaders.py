@@ -17,6 +17,7 @@ Batches = Generator[Any]
 Handler = Callable[[Any, OwnBatches], Batches | None]
 
 _PASS_LENGTH = "_hf_diloco_pass_length"  # set on a dataloader
+_WAS_LENGTH_READ = "_hf_diloco_was_length_read"  # likewise
 _END = object()
 
 _handlers: list[weakref.WeakMethod[Handler]] = []
@@ -52,8 +53,17 @@ def set_pass_length(loader: Any, num_batches: int | None) -> None:
     vars(loader)[_PASS_LENGTH] = num_batches
 
 
+def was_length_read(loader: Any) -> bool:
+    """Return whether ``len(loader)`` was called since the previous call of this function."""
+    return bool(vars(loader).pop(_WAS_LENGTH_READ, False))
+
+
 def _of_pass(original: Callable[[Any], int]) -> Callable[[Any], int]:
-    return lambda loader: vars(loader).get(_PASS_LENGTH) or original(loader)
+    def length(loader: Any) -> int:
+        vars(loader)[_WAS_LENGTH_READ] = True
+        return vars(loader).get(_PASS_LENGTH) or original(loader)
+
+    return length
 
 
 def _intercepted(original: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
@@ -113,8 +123,13 @@ def likely_training_loader(loaders: Sequence[Any]) -> Any:
     def rank(loader: Any) -> tuple[int, int]:
         if isinstance(loader.dataset, IterableDataset):
             return 1, 0
-        batches = getattr(loader.batch_sampler, "batch_sampler", loader.batch_sampler)  # before division among ranks
-        is_in_order = isinstance(getattr(batches, "sampler", None), SequentialSampler)
-        return 0 if is_in_order else 2, len(loader.dataset)
+        return 0 if has_fixed_order(loader) else 2, len(loader.dataset)
 
     return max(loaders, key=rank, default=None)
+
+
+def has_fixed_order(loader: Any) -> bool:
+    """Return whether a prepared dataloader reads a stream, or a table from its first row to its last."""
+    batches = getattr(loader.batch_sampler, "batch_sampler", loader.batch_sampler)  # before division among ranks
+    is_sequential = isinstance(getattr(batches, "sampler", None), SequentialSampler)
+    return is_sequential or isinstance(loader.dataset, IterableDataset)

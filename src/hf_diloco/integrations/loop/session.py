@@ -4,7 +4,7 @@
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -15,7 +15,7 @@ from torch.distributed import ProcessGroup
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.scalars import plain
-from hf_diloco.data.partition.datasets import data_seed
+from hf_diloco.data.partition.datasets import data_seed, num_shards_of
 from hf_diloco.data.sources.inspection import NotDistributableError, source_of
 from hf_diloco.data.sources.samplers import reseed
 from hf_diloco.data.sources.source import Source
@@ -25,6 +25,7 @@ from hf_diloco.integrations.loop.corrections import Corrections
 from hf_diloco.integrations.loop.data import LoopData
 from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.loop.observed_step import ObservedStep
+from hf_diloco.integrations.loop.own_count import OwnCount
 from hf_diloco.integrations.shared.late_loss import LateLoss
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
 from hf_diloco.integrations.shared.overrides import Hooks
@@ -37,7 +38,7 @@ from hf_diloco.integrations.shared.position import (
 )
 from hf_diloco.integrations.shared.saving.rescue import saving_on_failure
 from hf_diloco.integrations.shared.scores import finite
-from hf_diloco.learner.description import JoiningScript
+from hf_diloco.learner.description import JoiningScript, has_own_data
 from hf_diloco.learner.model.parallelism import check_loop_parallelism
 from hf_diloco.learner.optimizer.step_hooks import around_steps
 from hf_diloco.links.base import LearnerLink
@@ -76,6 +77,7 @@ class LoopSession:
         budget: The steps that the script counts.
         observed: The size of those steps.
         corrections: What the script writes into the weights between its steps.
+        has_own_data: Whether the learner reads a partition, or is declared to have other data than the run.
     """
 
     def __init__(self, setup: LoopSetup, state: dict[str, int]) -> None:
@@ -103,6 +105,7 @@ class LoopSession:
             phases=setup.phases,
             step=step,
         )
+        self.has_own_data = has_own_data(replace(script, num_shards=num_shards_of(setup.plugin)))
         member = self.member = Membership(
             extract_model_from_parallel(setup.model, keep_torch_compile=False),
             setup.plugin,
@@ -123,7 +126,11 @@ class LoopSession:
             }
             forget_rolled_back(state, member, setup.optimizer)
             if member.feed is None:
-                self.reseed(setup.dataloader)
+                self._reseed(setup.dataloader)
+            if setup.accelerator is not None and setup.dataloader is not None:  # otherwise the script orders its data
+                for other in setup.accelerator._dataloaders:
+                    if other is not setup.dataloader:
+                        self._reseed(other)
             if setup.accelerator is not None:
                 self._hooks.callback(around_steps(inner_optimizer(setup.optimizer), after=self._count_update))
             if member.feed is not None:
@@ -138,8 +145,9 @@ class LoopSession:
         self.corrections = Corrections(member)
         first_epoch = self._first_epoch(state)
         self.data = LoopData(setup.accelerator, setup.dataloader, member, first_epoch) if member.feed else None
+        self._own_count = OwnCount(member, self.budget, self.data, setup.dataloader)
 
-    def reseed(self, dataloader: Any) -> None:
+    def _reseed(self, dataloader: Any) -> None:
         """Reseed a dataloader with a per-learner seed that is preserved on resume."""
         learner_id = self.setup.plugin.learner_id
         assert learner_id is not None
@@ -187,6 +195,8 @@ class LoopSession:
         with saving_on_failure(member, setup.save_checkpoint):
             continues = all(member.step(loss=self._loss.get()) for _ in range(num_updates))
         member.evaluate(member.shutdown.evaluate)
+        if continues and num_updates:
+            self._own_count.after_updates(num_updates)
         if continues and num_updates and self.accumulation is not None:
             self.accumulation.plan_batches()
         if at_update:  # otherwise `after_micro_batch` decides

@@ -20,6 +20,7 @@ from hf_diloco.integrations.loop.length import Length, given_length, inferred_le
 from hf_diloco.integrations.loop.loaders import OwnBatches, set_pass_length
 from hf_diloco.integrations.loop.models import trained_model
 from hf_diloco.integrations.loop.optimizers import LoopOptimizers
+from hf_diloco.integrations.loop.other_loaders import OtherLoaders
 from hf_diloco.integrations.loop.outputs import LoopOutputs
 from hf_diloco.integrations.loop.schedule import LoopSchedule, find_schedulers, fixed_phases, position_of
 from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
@@ -37,6 +38,7 @@ from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.target import LOOP_ATTACHED, NOT_ATTACHABLE
 from hf_diloco.processes.terminal import show
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 
 
 class AttachedTraining:
@@ -53,6 +55,7 @@ class AttachedTraining:
         plugin: The learner's settings.
         dataloader: The prepared training dataloader.
         reading: The prepared dataloaders that the script is iterating over, kept up to date by the caller.
+        other_loaders: Follows those of them that the syncer does not divide.
         loaded: The state of the checkpoint that the script has loaded, if any.
         num_updates: The number of optimizer steps that the script took before joining.
         distribute_data: Whether the syncer distributes the training data. See ``DiLoCo``.
@@ -71,6 +74,7 @@ class AttachedTraining:
         dataloader: Any,
         *,
         reading: list[Any],
+        other_loaders: OtherLoaders,
         loaded: dict[str, int] | None,
         num_updates: int,
         distribute_data: bool | None = None,
@@ -128,6 +132,7 @@ class AttachedTraining:
         self.outputs = LoopOutputs(accelerator, plugin.learner_id, self._result, self._missed_training, self._hooks)
         self._accelerator = accelerator
         self._reading = reading
+        self._other_loaders = other_loaders
         self._companions: list[Any] = []  # the dataloaders that were being read at the latest training batch
         self._schedule = LoopSchedule(schedulers, member, accelerator)
         self.contract = Contract(session, self._schedule, scheduled, loaded)
@@ -145,6 +150,7 @@ class AttachedTraining:
         self._finished_at = 0  # the script's number of updates when the run ended
         self._num_trained = 0  # updates that this process has contributed to the run
         self._saved_after = 0  # this many of them, if the script's last save was during the run
+        self._model_save_steps: set[int] = set()  # by the script's count
         self._has_saved_at_batch = False  # The script has saved its model since it received the latest batch.
         self._saves_within_passes = False  # It has done so at a batch that was not announced as the last of its pass.
         self._takes_last_steps = False  # after the run, because the script may save at one of them
@@ -157,9 +163,6 @@ class AttachedTraining:
             vars(one.step)["_wrapped_by_lr_sched"] = True  # otherwise a scheduler warns that step() was replaced
         for handle in model.relay_inputs() if isinstance(model, ModelGroup) else ():
             self._hooks.callback(handle.remove)
-        for other in accelerator._dataloaders:
-            if other is not dataloader:
-                session.reseed(other)
         if session.data is not None:
             session.data.may_skip = loaded is not None
             session.data.counts_passes = self.contract.starts_with_run
@@ -371,7 +374,7 @@ class AttachedTraining:
         """Record that the script has ended without an error, and fail if its result is not the global model."""
         if self._after_run is not None:
             self._after_run.after_script()
-        if problem := self._describe_local_result():
+        if problem := self._describe_local_result() or self._describe_missed_save():
             self._reports_save = False
             reject(problem)
         self.report_missed_save()
@@ -389,12 +392,29 @@ class AttachedTraining:
             "loop, before you load or save any weights, or put the loop inside `with DiLoCo(...)`."
         )
 
+    def _describe_missed_save(self) -> str | None:
+        """Explain that no learner has reached the last of the script's regular saves, which is at its last step."""
+        steps = sorted(self._model_save_steps - {0})
+        if not (steps and self._saved_after and self._after_run and self._position.is_by_epochs):
+            return None
+        interval, num_planned = steps[0], self.contract.planned_updates // self.session.observed.num_by_hand
+        is_regular = steps == list(range(interval, self.num_updates + 1, interval))
+        saves_at_end = is_regular and num_planned % interval == 0 and self.num_updates < num_planned
+        # If the batch is divided, a slow learner can leave that save to a faster one.
+        if not saves_at_end or self.member.learner.schedule.batch_growth <= 1 + LENGTH_TOLERANCE:
+            return None
+        return (
+            f"the script saves its model every {interval} steps, but the learners could not divide its batch, so this "
+            f"one has completed the run after {self.num_updates} of {num_planned} steps, and has not saved the final "
+            "model. Use RUN_DIR/model, which has it. To get it from the script, also save after the loop."
+        )
+
     def report_missed_save(self) -> None:
         """Tell the user, at most once, if a script that is exiting may not have saved the final model."""
         if not self._reports_save:
             return
         self._reports_save = False
-        if problem := self._describe_local_result():
+        if problem := self._describe_local_result() or self._describe_missed_save():
             say(problem)
             lifecycle.report_incomplete(problem, NOT_ATTACHABLE)  # An exit handler cannot change the exit code.
         elif self._has_stopped_early:
@@ -439,6 +459,7 @@ class AttachedTraining:
     def _result(self) -> Result:
         self._before_save()
         self._has_saved_at_batch = True
+        self._model_save_steps.add(self.num_updates)
         return self.member.result()._replace(num_steps=self._num_trained)
 
     def _announce(self, length: Length) -> None:
@@ -470,6 +491,10 @@ class AttachedTraining:
     @uncompiled
     def _before_optimizer_step(self) -> None:
         self.contract.check_step(self._num_passes, has_switched_loaders=self._has_switched_loaders)
+        if self.is_open and self._accelerator.sync_gradients and not self._optimizers.is_within_update:
+            self._other_loaders.before_update(self.dataloader)
+            if self._other_loaders.trains_in_fixed_order:
+                self.contract.check_unshuffled_loader()
 
     @uncompiled
     def _after_optimizer_step(self) -> None:
@@ -533,7 +558,8 @@ class AttachedTraining:
             self._losses.clear()
         try:
             continues = session.step(loss)
-        except UnsupportedError as error:  # no tokens are counted, or a frozen parameter became trainable
+        except UnsupportedError as error:  # for example, no tokens are counted, or a frozen parameter became trainable
+            self.contract.is_broken = True
             reject(str(error))
         if not continues or (not session.member.position.is_by_epochs and self._is_past_plan):
             if was_held:  # The final model has the correction already.

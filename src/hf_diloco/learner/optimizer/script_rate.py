@@ -4,9 +4,10 @@ Only schedulers that step with the optimizer can be moved to the run's position.
 ``param_groups``, or that changes once per epoch, follows the script's own count, so a restart brings back its peak.
 
 While such a rate decays, the most advanced process has the lowest. Each learner therefore offers its rate as a limit,
-and a process that joins later stays below the lowest offer until its own rate gets there. The limit never raises a
+and a process that is late or slow stays below the lowest offer until its own rate gets there. The limit never raises a
 rate, and a schedule that rises again after falling has none. Limits are multiples of the rate that the optimizer was
-created with, so a script that is restarted with another peak keeps the ratio.
+created with, so a script that is restarted with another peak keeps the ratio. If all processes are behind, none knows
+the run's rate, and ``integrations/loop/own_count.py`` stops their loops.
 
 A loop may have to take two steps before it is known how its scheduler counts them. Its learners offer the scheduled
 rate too, which limits only those steps of a later process.
@@ -20,7 +21,7 @@ import logging
 import math
 from collections.abc import Callable
 
-from hf_diloco.protocol.schedule import NO_RATE_LIMIT
+from hf_diloco.protocol.schedule import NO_RATE_LIMIT, RATE_IS_BEHIND
 
 logger = logging.getLogger(__name__)
 
@@ -34,11 +35,16 @@ class ScriptRate:
     Attributes:
         offer: The limit that this process proposes, or None while it may be behind the run.
         awaits_scheduler: Whether the script has a scheduler that is yet to be moved to the run's position.
+        own_change: How the latest rate differs from the previous one, unless that follows from the run's step.
+        lacks_steps: Whether the loop has taken far fewer steps than the run since it joined. All ranks must agree.
+        falls_by_steps: Whether the rate is known to decay with those steps, and not with the epochs.
     """
 
     def __init__(self) -> None:
         self.offer: float | None = None
         self.awaits_scheduler = False
+        self.own_change = 0.0
+        self.lacks_steps = self.falls_by_steps = False
         self._has_awaited_scheduler = False
         self._follows_run: Callable[[], bool] = lambda: True
         self._is_late = False
@@ -77,7 +83,8 @@ class ScriptRate:
         previous, self._previous = self._previous, rate
         has_read_step, self._has_read_step = self._has_read_step, False
         self._num_steps += 1
-        has_limit = self._is_late and limit not in (NO_RATE_LIMIT, self._ignored_limit)
+        self.own_change = 0.0
+        has_limit = (self._is_late or self.lacks_steps) and limit not in (NO_RATE_LIMIT, self._ignored_limit)
         if self.awaits_scheduler:
             self._has_awaited_scheduler = True
             return limit / rate if has_limit and rate > limit else 1.0
@@ -92,12 +99,12 @@ class ScriptRate:
             if not has_read_step:
                 self._warn_of_change()
                 self._follows_own_count = True
+                self.own_change = rate - previous
 
+        self.offer = self._offer(rate, limit)
         if has_limit and not self._is_cyclic and rate > limit:
-            self.offer = None
             self._announce_limit()
             return limit / rate
-        self.offer = self._offer(rate, limit)
         return 1.0
 
     def _offer(self, rate: float, limit: float) -> float | None:
@@ -105,14 +112,16 @@ class ScriptRate:
             return NO_RATE_LIMIT
         if not (self._has_fallen and self._follows_own_count):
             return None if self._is_late else NO_RATE_LIMIT
-        is_behind = self._is_late and NO_RATE_LIMIT < limit < rate
-        return None if is_behind else max(rate, _MIN_LIMIT)
+        has_missed_decay = self._is_late and NO_RATE_LIMIT < limit < rate
+        if has_missed_decay or (self.lacks_steps and self.falls_by_steps):
+            return RATE_IS_BEHIND
+        return max(rate, _MIN_LIMIT)
 
     def _warn_of_change(self) -> None:
         if self._is_first_rank and not self._follows_own_count:
             logger.warning(
-                "The learning rate changes without a scheduler that follows the run. If it depends on the script's own "
-                "count of steps or epochs, it may not decay fully, and it starts again after a restart. Compute it "
+                "The learning rate changes without a scheduler that follows the run. If it decays by the script's own "
+                "count of steps or epochs, a loop stops when no learner's count keeps up with the run. Compute it "
                 "from hf_diloco.recipe_step(step), or use a scheduler such as LambdaLR that steps with the optimizer."
             )
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from hf_diloco.algorithm.rules import rule_of
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Hello, ScheduleApplied, SetSchedule
-from hf_diloco.protocol.schedule import NO_RATE_LIMIT, Schedule
+from hf_diloco.protocol.schedule import NO_RATE_LIMIT, RATE_IS_BEHIND, Schedule
 from hf_diloco.protocol.syncer.damping.damper import Damper
 from hf_diloco.protocol.syncer.membership.member_states import FINISHED, Activity, Connection, Instruction
 from hf_diloco.protocol.syncer.membership.members import Member, Members
@@ -25,16 +25,25 @@ class RateLimit:
     def __init__(self) -> None:
         self.value = NO_RATE_LIMIT
         self._offers: dict[int, float] = {}
+        self._behind: set[int] = set()
+
+    @property
+    def are_all_behind(self) -> bool:
+        """Whether a learner's rate is behind the run, and no other learner says what the rate should be."""
+        return bool(self._behind) and not self._offers
 
     def reset(self, value: float = NO_RATE_LIMIT) -> None:
         """Continue from a stored limit, or begin a stage whose script may have another schedule."""
         self.value = value
         self._offers.clear()
+        self._behind.clear()
 
     def record(self, learner_id: int, offer: float | None) -> None:
         """Record the offer in a learner's report."""
+        self.forget(learner_id)
+        if offer == RATE_IS_BEHIND:
+            self._behind.add(learner_id)
         if offer is None or not 0 <= offer < math.inf:
-            self.forget(learner_id)
             return
         self._offers[learner_id] = offer
         lowest = min((one for one in self._offers.values() if one != NO_RATE_LIMIT), default=NO_RATE_LIMIT)
@@ -44,6 +53,7 @@ class RateLimit:
     def forget(self, learner_id: int) -> None:
         """Withdraw a learner's offer."""
         self._offers.pop(learner_id, None)
+        self._behind.discard(learner_id)
 
 
 @dataclass
@@ -180,6 +190,7 @@ class Schedules:
             recipe_steps=run.recipe_steps,
             surplus_steps=run.surplus_steps,
             rate_limit=self.rate_limit.value,
+            are_rates_behind=float(self.rate_limit.are_all_behind),
             rate_factor=adaptation.rate_factor * config.lr_scale * damping_factor,
             damping_factor=damping_factor,
             decay_factor=adaptation.decay_factor * math.pow(num_learners, -config.weight_decay_exponent),

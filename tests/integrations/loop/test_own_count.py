@@ -1,0 +1,125 @@
+"""Tests for loops that decay their rate, or save their model, by a count of steps that falls behind the run."""
+
+import math
+from types import SimpleNamespace
+
+import pytest
+import torch
+from test_attached_loop import accelerator, assert_holds_global, assert_rejected, make_model
+from torch.utils.data import DataLoader
+
+from hf_diloco.errors import UnsupportedError
+from hf_diloco.integrations.loop import attached
+from hf_diloco.integrations.loop.budget import StepBudget
+from hf_diloco.integrations.loop.loaders import _of_pass
+from hf_diloco.integrations.loop.own_count import OwnCount
+from hf_diloco.learner.optimizer.script_rate import ScriptRate
+from hf_diloco.protocol.schedule import NO_RATE_LIMIT, Schedule
+from hf_diloco.protocol.syncer.progress.schedules import RateLimit
+
+__all__ = ["accelerator"]
+
+pytestmark = pytest.mark.fast
+
+NUM_EPOCHS, PER_EPOCH = 10, 100
+NUM_STEPS = NUM_EPOCHS * PER_EPOCH
+MAX_LEAD = StepBudget(NUM_STEPS, 0).max_lead
+
+
+class Loader:
+    __len__ = _of_pass(lambda _: PER_EPOCH // 2)
+
+
+def simulate(share_at, run_step_at=lambda step: 2 * step, *, has_faster_peer=False):
+    """Take half of each epoch's steps, with a rate that falls linearly with ``share_at``."""
+    rate, limit, loader = ScriptRate(), RateLimit(), Loader()
+    rate.begin(lambda: False, NO_RATE_LIMIT, is_late=False, has_resumed=False, is_first_rank=True)
+    learner = SimpleNamespace(script_rate=rate, schedule=Schedule())
+    position, data = SimpleNamespace(script_step=0, is_by_epochs=True), SimpleNamespace()
+    member = SimpleNamespace(learner=learner, position=position, data=SimpleNamespace(gather=lambda own: [own]))
+    own_count = OwnCount(member, StepBudget(NUM_STEPS, 0), data, loader)
+    for step in range(NUM_STEPS // 2):
+        epoch, index = divmod(step, PER_EPOCH // 2)
+        rate.step(1 - share_at(SimpleNamespace(step=step, epoch=epoch, index=index, loader=loader)), limit.value)
+        limit.record(0, rate.offer)
+        if has_faster_peer:
+            limit.record(1, 1 - position.script_step / NUM_STEPS)
+        learner.schedule = Schedule(are_rates_behind=float(limit.are_all_behind))
+        position.script_step, data.num_updates_in_pass = run_step_at(step + 1), index + 1
+        own_count.after_updates(1)
+
+
+def by_steps(at):
+    return at.step / NUM_STEPS
+
+
+@pytest.mark.parametrize("share_at", [by_steps, lambda at: 0.9 * (at.step >= 310)], ids=["smooth", "once"])
+def test_rate_that_falls_by_half_of_the_steps_is_refused(share_at):
+    with pytest.raises(UnsupportedError, match="recipe_step"):
+        simulate(share_at)
+
+
+@pytest.mark.parametrize(
+    "share_at",
+    [
+        pytest.param(lambda at: at.epoch / NUM_EPOCHS, id="per epoch"),
+        pytest.param(lambda at: max(at.epoch - (at.index == 0), 0) / NUM_EPOCHS, id="after the epoch's first step"),
+        pytest.param(lambda at: (at.epoch + at.index / len(at.loader)) / NUM_EPOCHS, id="share of the pass"),
+        pytest.param(lambda at: (at.epoch * PER_EPOCH + at.index) / NUM_STEPS, id="step from the epoch"),
+        pytest.param(lambda at: max(1 - (at.step + 1) / 200, 0), id="only a warm-up"),
+    ],
+)
+def test_rate_that_needs_no_more_steps_is_accepted(share_at):
+    simulate(share_at)
+
+
+def test_slow_loop_is_accepted_beside_one_that_keeps_up():
+    simulate(by_steps, has_faster_peer=True)
+
+
+def test_loop_may_lack_the_steps_of_its_reserve():
+    simulate(by_steps, lambda step: step + math.floor(MAX_LEAD))
+    with pytest.raises(UnsupportedError):
+        simulate(by_steps, lambda step: step + math.floor(MAX_LEAD) + 1)
+
+
+def prepare(accelerator, run, num_batches):
+    own = accelerator(run, length={"num_epochs": 1})
+    model = make_model()
+    loader = DataLoader(torch.arange(4 * num_batches) % 22, 4)
+    return own, *own.prepare(model, torch.optim.AdamW(model.parameters(), lr=0.01), loader)
+
+
+def train_on(own, model, optimizer, batch):
+    own.backward(model(batch).square().mean())
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+@pytest.mark.parametrize(
+    ("interval", "growth", "saves_after_loop", "fails"),
+    [(4, 2.0, False, True), (4, 2.0, True, False), (3, 2.0, False, False), (4, 1.05, False, False)],
+)
+def test_loop_fails_if_no_learner_reaches_its_last_save(
+    run, accelerator, monkeypatch, tmp_path, capsys, interval, growth, saves_after_loop, fails
+):
+    run = run()
+    for num_steps in (30, 40):  # The first process stands for the other learners.
+        own, model, optimizer, loader = prepare(accelerator, run, 40)
+        for step, batch in enumerate(loader, 1):
+            train_on(own, model, optimizer, batch)
+            if num_steps == 40 and step % interval == 0:
+                own.save_model(model, tmp_path / "out")
+            if step == num_steps:
+                attached.loop_of(own).leave(permanently=False)
+                attached.loop_of(own).detach()
+                break
+    if saves_after_loop:
+        own.save_model(model, tmp_path / "out")
+    training = attached.loop_of(own).training
+    monkeypatch.setattr(type(training.member.learner), "schedule", Schedule(batch_growth=growth))
+    if fails:
+        assert_rejected(capsys, training.after_script, "also save after the loop")
+    else:
+        training.after_script()
+    assert_holds_global(run, model)
