@@ -50,7 +50,7 @@ UNBOOSTED_SIZE = 0.085  # after that many steps
 # These two were fitted to DPO at a low rate, whose progress changes by twice as much as the boost.
 BOOST_EXPONENT = 0.15
 ADAPTER_BOOST_EXPONENT = 0.22
-LARGE_FLEET = 12  # learners
+LARGE_FLEET = 12  # learners. The power in `_least_boost` is then 1/3 on four learners, and 1 from twelve on.
 NUM_AGREEING_INTERVALS = 6  # The first updates agree whatever their noise, and a boost would make them overshoot.
 
 MAX_MOMENTUM = 0.7
