@@ -36,7 +36,7 @@ class Efficiencies(NamedTuple):
 MEASURED_EFFICIENCIES = (
     Efficiencies(max_learners=4, min_merges=45, lowest=0.62, highest=0.98),
     Efficiencies(max_learners=4, min_merges=15, lowest=0.71, highest=0.84),
-    Efficiencies(max_learners=16, min_merges=45, lowest=0.65, highest=0.79),
+    Efficiencies(max_learners=16, min_merges=45, lowest=0.63, highest=0.81),
 )
 
 
