@@ -221,8 +221,8 @@ class TrainerAdapter:
             state.max_steps = max(state.max_steps, state.global_step + 1)
         session.stale_copies.release()
         control = original(*args, **kwargs)
-        while session.requests:
-            setattr(control, session.requests.pop(), True)
+        while session.wanted_flags:
+            setattr(control, session.wanted_flags.pop(), True)
         session.stale_copies.after_event()
         session.last_step.after_callbacks()
         self._skip_missed_steps()
@@ -283,7 +283,7 @@ class TrainerAdapter:
             session.stale_copies.before_event("on_step_end", is_last=is_last)
             self._evaluations.before_callbacks(member)
         if first_count < state.global_step:
-            session.requests = _send_empty_steps(self.trainer, first_count, after=self._callback())
+            session.wanted_flags = _send_empty_steps(self.trainer, first_count, after=self._callback())
 
     def _maybe_log_save_evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Log, evaluate and save for this step, and again for each epoch that the run has completed meanwhile."""

@@ -90,7 +90,7 @@ class TrainerSession:
         self.num_tokens_seen = state.num_input_tokens_seen  # after the last completed step
         self.num_to_skip = num_steps_to_skip(member, state.global_step, has_epoch_limit=not ends_epochs)
         self.num_skipped = 0  # This includes the empty steps.
-        self.requests: set[str] = set()  # the flags of `TrainerControl` that callbacks have set in empty steps
+        self.wanted_flags: set[str] = set()  # those of `TrainerControl` that callbacks have set in empty steps
         self.intervals = Intervals(member.position, state.global_step, self.num_to_skip)
         self.has_work = True  # The run has another step for this learner.
         self.has_ended_epoch = False  # The last step has asked Trainer to begin its next epoch.
