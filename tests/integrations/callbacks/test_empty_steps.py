@@ -4,12 +4,13 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from test_distributed_data import batches, learner, table
+from test_distributed_data import batches, connection, learner, table
 from transformers import TrainerCallback, TrainerState
 
-from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco import DiLoCoCallback, last_checkpoint
 from hf_diloco.integrations.trainer.steps import MAX_EMPTY_STEPS, num_empty_steps, num_steps_to_skip
 from hf_diloco.protocol.learner.position import Position
+from hf_diloco.protocol.schedule import Schedule
 
 pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:.*the recipe's batch is")]
 
@@ -35,7 +36,6 @@ class Counts(TrainerCallback):
 def lagging_run(run, monkeypatch):
     """Return a run whose only learner takes a quarter of the recipe's steps, as each of four learners would."""
     monkeypatch.setenv("HF_DILOCO_DIVIDE_BATCH", "off")
-    monkeypatch.setattr(Membership, "has_peers", lambda self: True)
     return run(recipe_batch_size=1)
 
 
@@ -44,7 +44,7 @@ def saved_steps(trainer):
 
 
 @pytest.mark.parametrize("length", [{"max_steps": 40}, {"num_train_epochs": 1}], ids=str)
-def test_callbacks_see_each_step_of_the_recipe_once(lagging_run, caplog, length):
+def test_callbacks_see_each_step_of_the_recipe_once(lagging_run, length):
     trainer = learner(lagging_run, 0, table(40), save_strategy="steps", save_steps=15, **length)
     trainer.model.register_forward_hook(lambda model, args, output: {"loss": output["loss"] * 0 + 3})
     counts = Counts(trainer)
@@ -55,7 +55,6 @@ def test_callbacks_see_each_step_of_the_recipe_once(lagging_run, caplog, length)
     assert saved_steps(trainer) == [15, 30, 40]
     *logs, summary = trainer.state.log_history
     assert {log["loss"] for log in logs} == {summary["train_loss"]} == {3}
-    assert "state.global_step will" not in caplog.text
 
 
 def test_request_in_an_empty_step_is_carried_out_after_the_step(lagging_run):
@@ -63,6 +62,22 @@ def test_request_in_an_empty_step_is_carried_out_after_the_step(lagging_run):
     Counts(trainer, saves_at=18)
     lagging_run.train(trainer)
     assert saved_steps(trainer) == [pytest.approx(22, abs=3)]
+
+
+@pytest.mark.parametrize(("num_examples", "is_added_late"), [(64, False), (20, False), (20, True)])
+def test_undistributed_data_resumes_after_the_last_trained_batch(run, monkeypatch, num_examples, is_added_late):
+    def train(run, max_steps):
+        arguments = {"train_sampling_strategy": "sequential", "save_strategy": "steps", "save_steps": 100}
+        trainer = learner(run, None, table(num_examples), max_steps=max_steps, **arguments)
+        callback = DiLoCoCallback(**connection(run, 0))
+        trainer.add_callback(callback) if is_added_late else callback.attach(trainer)
+        run.train(trainer, resume_from_checkpoint=last_checkpoint(run.path / "out" / "learner-0"))
+        assert trainer.state.global_step == max_steps
+        return [number for batch in batches(trainer) for number in batch]
+
+    monkeypatch.setenv("HF_DILOCO_DISTRIBUTE_DATA", "0")
+    read = train(run(recipe_batch_size=1), 16) + train(run(recipe_batch_size=1, may_extend=True), 48)
+    assert read == [number % num_examples for number in range(48)]
 
 
 def test_two_learners_that_cannot_divide_the_batch_reach_the_last_step(run, monkeypatch):
@@ -81,8 +96,9 @@ def member_at(run_step, **changes):
         run_step=run_step, num_run_steps=100, shares_steps=True, has_fixed_steps=False, has_script_length=True
     )
     position.named_step = lambda step: Position.named_step(position, step)
-    defaults = {"feed": object(), "stop_requested": False, "has_peers": lambda: True, "num_missed_steps": 10}
-    return SimpleNamespace(position=position, **defaults | changes)
+    defaults = {"stop_requested": False, "has_peers": lambda: True, "num_missed_steps": 10}
+    learner = SimpleNamespace(schedule=Schedule())
+    return SimpleNamespace(position=position, learner=learner, **defaults | changes)
 
 
 @pytest.mark.parametrize(
@@ -109,7 +125,7 @@ def test_learner_that_is_far_behind_keeps_training(num_behind):
     assert num_empty_steps(member_at(1 + num_behind), TrainerState(global_step=1), is_last=False) == MAX_EMPTY_STEPS
 
 
-@pytest.mark.parametrize("changes", [{"has_peers": lambda: False}, {"feed": None}, {"stop_requested": True}])
+@pytest.mark.parametrize("changes", [{"has_peers": lambda: False}, {"stop_requested": True}])
 def test_count_stays_the_learners_own(changes):
     assert num_empty_steps(member_at(80, **changes), TrainerState(global_step=40), is_last=False) == 0
 

@@ -15,7 +15,7 @@ from transformers import ProgressCallback, TrainerCallback, TrainerState
 from hf_diloco import recipe_step
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.integrations.trainer.adapter import _set_length
-from hf_diloco.integrations.trainer.callbacks.step_warnings import StepWarnings, is_far_behind
+from hf_diloco.integrations.trainer.callbacks.step_warnings import StepWarnings
 from hf_diloco.integrations.trainer.console import Console
 from hf_diloco.integrations.trainer.steps import num_steps_to_skip
 from hf_diloco.protocol.length import Unit
@@ -66,8 +66,9 @@ def test_length_and_fractional_intervals_of_a_late_learner_refer_to_the_whole_ru
     position = position_at(schedule, unit=Unit.RECIPE_STEPS, length=100)
     joined = SimpleNamespace(schedule=schedule)
     member = SimpleNamespace(learner=joined, feed=None, position=position, num_missed_steps=run_step)
+    member.has_peers = lambda: True
     _set_length(trainer, member, num_steps_to_skip(member, 0, has_epoch_limit=False))
-    assert (trainer.state.max_steps, trainer.state.eval_steps) == (50, 10)
+    assert (trainer.state.max_steps, trainer.state.eval_steps) == (100, 10)
 
 
 @pytest.mark.parametrize(("before", "after", "share"), [(2, 8, 1), (1, 4, 1), (4, 2, 1), (2, 8, 0.5)])
@@ -93,20 +94,6 @@ def test_changed_accumulation_trains_the_batches_that_it_trains_alone(run, caplo
     assert caplog.text.count(f"changed gradient_accumulation_steps from {before} to {after}") == 1
 
 
-@pytest.mark.parametrize(("read", "num_warnings"), [(int, 1), (recipe_step, 0), (None, 0)])
-def test_callback_that_may_wait_for_a_step_is_warned_once(run, caplog, monkeypatch, read, num_warnings):
-    monkeypatch.setenv("HF_DILOCO_DIVIDE_BATCH", "off")
-    run = run(recipe_learners=1, recipe_batch_size=1)
-    trainer = learner(run, 0, table(64), max_steps=32)
-    trainer.remove_callback(trainer.recorder)
-    if read:
-        AfterStep(trainer, lambda state: read(state.global_step))
-    with pytest.warns(UserWarning, match="batch"):
-        run.train(trainer)
-    assert len(re.findall(r"only about \d+ of the script's 32 steps.*\(AfterStep\)", caplog.text)) == num_warnings
-    assert caplog.text.count("state.global_step will") == num_warnings
-
-
 @pytest.mark.parametrize(
     ("name", "module", "is_named"),
     [("_Clears", "sentence_transformers.base", False), ("Ramps", "trl.trainer", True), ("_Mine", "callbacks", True)],
@@ -118,23 +105,12 @@ def test_private_callback_of_a_library_draws_no_warning(name, module, is_named, 
     callback = type(name, (TrainerCallback,), {"__module__": module, "on_step_end": lambda *_, **__: None})()
     trainer = Owner(
         args=SimpleNamespace(gradient_accumulation_steps=1),
-        state=TrainerState(global_step=10, max_steps=20),
+        state=TrainerState(),
         callback_handler=SimpleNamespace(callbacks=[callback]),
     )
-    member = SimpleNamespace(
-        num_missed_steps=5,
-        has_read_step=False,
-        parameters=SimpleNamespace(trainable={}),
-        position=SimpleNamespace(schedule_step=50, num_script_steps=100),
-    )
+    member = SimpleNamespace(num_missed_steps=5, parameters=SimpleNamespace(trainable={}))
     StepWarnings(trainer, member, SimpleNamespace(is_done=True, doubtful_callbacks=[name])).after_step()
-    assert [f"({name})" in message for message in caplog.messages] == ([True, True] if is_named else [])
-
-
-@pytest.mark.parametrize(("own_step", "step", "length"), [(80, 100, 100), (10, 20, 100), (50, 100, 1000)])
-def test_limits_of_being_far_behind(own_step, step, length):
-    assert not is_far_behind(own_step, step, length)
-    assert is_far_behind(own_step - 1, step, length)
+    assert [f"({name})" in message for message in caplog.messages] == ([True] if is_named else [])
 
 
 @pytest.mark.parametrize("length", [{"max_steps": 12}, {"num_train_epochs": 1}])

@@ -128,8 +128,10 @@ class AtStep(TrainerCallback):
     def __init__(self, step, action):
         self.num_left, self.action = step, action
 
-    def on_step_end(self, *_, **__):
+    def on_optimizer_step(self, *_, **__):
         self.num_left -= 1
+
+    def on_step_end(self, *_, **__):
         if not self.num_left:
             self.action()
 

@@ -26,6 +26,5 @@ def recipe_step(own_step: int) -> int:
     member = current_membership()
     if member is None:
         return own_step
-    member.has_read_step = True
     member.learner.script_rate.record_read()
     return member.position.script_step

@@ -47,6 +47,7 @@ from hf_diloco.links.base import LearnerLink
 
 # Each with the step by whose `on_step_end` Trainer has called it.
 _ESSENTIAL_PATCHES = {"get_batch_samples": 1, "_maybe_log_save_evaluate": 2}
+_UNTRAINED = "num_untrained_steps"  # In a checkpoint's position, the steps of its count that have read no data.
 
 
 class Decision(Enum):
@@ -158,6 +159,8 @@ class TrainerAdapter:
             wrap(trainer, "get_batch_samples", self._get_batch_samples)
         if self._is_stream and not self._session.data:
             wrap(trainer, "get_batch_samples", self._end_epoch_with_stream)
+        if not self._session.data and (num_untrained := saved_position(trainer.state).get(_UNTRAINED)):
+            wrap(trainer, "_run_epoch", partial(self._run_own_epochs, trainer.state.global_step - num_untrained))
         if self._session.epochs:
             wrap(handler, "on_epoch_begin", self._on_epoch_begin)
             wrap(handler, "on_epoch_end", lambda original, args, state, control: control)
@@ -165,6 +168,19 @@ class TrainerAdapter:
             wrap(handler, "call_event", partial(_call_event, self._session.missed_steps))
 
     # --------------------------------------------------------------------------------------- a step, in Trainer's order
+
+    def _run_own_epochs(self, num_trained: int, original: Callable[..., Any], *, epoch: int, **kwargs: Any) -> None:
+        """Resume undistributed data after the steps that were really trained on it, and not at Trainer's count."""
+        trainer, is_first = self.trainer, epoch == kwargs["epochs_trained"]
+        first_epoch, num_steps = divmod(num_trained, kwargs["num_update_steps_per_epoch"])
+        num_batches = 0 if trainer.args.ignore_data_skip else num_steps * trainer.args.gradient_accumulation_steps
+        kwargs |= {"epochs_trained": first_epoch, "steps_trained_in_current_epoch": num_batches}
+        for earlier_epoch in range(first_epoch, epoch) if is_first else ():  # Trainer's loop has left these out.
+            original(epoch=earlier_epoch, **kwargs)
+            if trainer.control.should_training_stop:
+                return
+            self._send("on_epoch_begin")
+        original(epoch=epoch, **kwargs)
 
     def _on_epoch_begin(self, original: Callable[..., Any], *_: Any) -> TrainerControl:
         assert self._session.unused_pass is not None
@@ -437,6 +453,8 @@ class TrainerAdapter:
         if not num_steps:
             return
         self._session.num_skipped += num_steps
+        if not self._session.data:
+            saved_position(state)[_UNTRAINED] = saved_position(state).get(_UNTRAINED, 0) + num_steps
         state.global_step += num_steps
         state.max_steps = max(state.max_steps, state.global_step)
         # Trainer divides its sums of losses by the steps since these two.

@@ -28,7 +28,7 @@ def num_steps_to_skip(member: Membership, step: int, *, has_epoch_limit: bool) -
     if num_steps and not step and position.has_script_length:
         # A run can continue at the step at which its last merge began, although that merge includes later steps.
         num_steps = max(num_steps, round(position.share_of_steps * steps_in_whole_run(member)))
-    if _follows_recipe(member) and position.run_step - step - num_steps > TOLERATED_STEPS and member.has_peers():
+    if position.shares_steps and position.run_step - step - num_steps > TOLERATED_STEPS and _may_lag(member):
         num_steps = position.run_step - step
     if has_epoch_limit:
         # On resuming from a later step, Trainer would have too few epochs left.
@@ -40,10 +40,10 @@ def num_steps_to_skip(member: Membership, step: int, *, has_epoch_limit: bool) -
 def num_empty_steps(member: Membership, state: TrainerState, *, is_last: bool) -> int:
     """Return the steps that the count must add after a step to reach the recipe's. Call this on all ranks."""
     position, step = member.position, state.global_step
-    if not _follows_recipe(member) or member.stop_requested:
+    if position.has_fixed_steps or not position.shares_steps or member.stop_requested:
         return 0
     target = position.named_step(position.num_run_steps) if is_last else position.run_step
-    if target - step <= (0 if is_last else TOLERATED_STEPS) or not member.has_peers():
+    if target - step <= (0 if is_last else TOLERATED_STEPS) or not _may_lag(member):
         return 0
     if is_last:
         return target - step
@@ -55,9 +55,9 @@ def num_empty_steps(member: Membership, state: TrainerState, *, is_last: bool) -
     return target - step
 
 
-def _follows_recipe(member: Membership) -> bool:
-    # On resuming, Trainer finds its place in undistributed data by the count, which must therefore be its own.
-    return member.feed is not None and member.position.shares_steps and not member.position.has_fixed_steps
+def _may_lag(member: Membership) -> bool:
+    """Return False for the only learner of a run, which counts as in plain training unless its batch is too large."""
+    return member.learner.schedule.batch_growth > 1 or member.has_peers()
 
 
 def steps_in_whole_run(member: Membership) -> int:

@@ -6,17 +6,12 @@ import weakref
 from transformers import Trainer
 
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.trainer.callbacks.missed_steps import MissedSteps, acts_on_steps
+from hf_diloco.integrations.trainer.callbacks.missed_steps import MissedSteps
 from hf_diloco.learner.leader import Leader
 from hf_diloco.protocol.messages import ScriptWarning
-from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 
 logger = logging.getLogger(__name__)
 
-# A learner is far behind if it has taken less than this share of the recipe's steps so far.
-_MIN_SHARE = 0.8
-# It must also lack more than this many, because the first steps say little about its speed.
-_NUM_TOLERATED_STEPS = 10
 _REMEDY = "Compare hf_diloco.recipe_step(state.global_step) or state.epoch with >= instead."
 _LIBRARIES = ("peft.", "sentence_transformers.", "trl.")
 
@@ -32,14 +27,12 @@ class StepWarnings:
         # The run trains these parameters, but this process has kept them frozen since it joined mid-run.
         self._frozen = list(member.parameters.trainable) if self._is_catching_up else []
         self._accumulation = trainer.args.gradient_accumulation_steps
-        self._watches_steps = self._watches_accumulation = True
+        self._watches_accumulation = True
 
     def after_step(self) -> None:
-        """Check the script's step and its accumulation, after its callbacks have seen a step."""
+        """Check the script's accumulation and what a restart has skipped, after its callbacks have seen a step."""
         if not self._trainer.state.is_world_process_zero:
             return
-        if self._watches_steps and not self._member.has_read_step:
-            self._check_steps()
         if self._watches_accumulation:
             self._check_accumulation()
         if self._frozen:
@@ -78,23 +71,6 @@ class StepWarnings:
             f"If the script unfreezes them at an exact step or epoch, it may have missed that point. {_REMEDY}"
         )
 
-    def _check_steps(self) -> None:
-        state, position = self._trainer.state, self._member.position
-        if not is_far_behind(state.global_step, position.schedule_step, position.num_script_steps):
-            return
-        self._watches_steps = False
-        acting = [type(one).__name__ for one in self._trainer.callback_handler.callbacks if acts_on_steps(one)]
-        if names := [name for name in acting if name not in self._private_callbacks()]:
-            logger.warning(
-                "%s state.global_step will reach only about %d of the script's %d steps, because the learners share "
-                "them. If a callback (%s) waits for a fixed step, compare that step with "
-                "hf_diloco.recipe_step(state.global_step), or use a fraction of state.max_steps.",
-                self._member,
-                state.max_steps,
-                position.num_script_steps,
-                ", ".join(names),
-            )
-
     def _check_accumulation(self) -> None:
         accumulation = self._trainer.args.gradient_accumulation_steps
         if accumulation == self._accumulation:
@@ -109,9 +85,3 @@ class StepWarnings:
             )
         text = "%s The script has changed gradient_accumulation_steps from %d to %d. %s"
         logger.warning(text, self._member, self._accumulation, accumulation, effect)
-
-
-def is_far_behind(own_step: int, recipe_step: int, num_script_steps: int) -> bool:
-    """Return whether a learner's count lags so much that it will end far below the script's ``max_steps``."""
-    num_tolerated = max(LENGTH_TOLERANCE * num_script_steps, _NUM_TOLERATED_STEPS)
-    return own_step < _MIN_SHARE * recipe_step and recipe_step - own_step > num_tolerated
