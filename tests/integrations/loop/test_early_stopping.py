@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from support.children import DEADLINE_SECONDS
 from test_attached_loop import NUM_EPOCHS, PER_EPOCH, Script, accelerator, assert_holds_global, assert_rejected
 
@@ -76,6 +76,45 @@ def test_local_result_fails_the_guard_of_another_launcher(
     assert ((lifecycle.EventKind.INCOMPLETE, str(NOT_ATTACHABLE)) in reports) != follows_remedy
 
 
+@pytest.mark.parametrize("follows_remedy", [False, True])
+def test_file_that_the_script_writes_itself_must_hold_the_global_model(
+    run, accelerator, peers, tmp_path, capsys, follows_remedy
+):
+    script = Script(accelerator(run := run(outer_lr=0.5)))
+    for batch in script.loader:
+        script.train_on(batch)
+        script.model.state_dict()
+    save_file(script.model.state_dict(), tmp_path / "model.safetensors")
+    script.accelerator.end_training()
+    if follows_remedy:
+        save_file(script.model.state_dict(), tmp_path / "model.safetensors")
+        end(script)
+        assert_saved_global(run, script, tmp_path)
+    else:
+        assert_rejected(capsys, lambda: end(script), REMEDY)
+        assert run.num_merged_steps() == len(script.rates)
+
+
+@pytest.mark.parametrize(
+    ("read_steps", "fails"),
+    [((3,), False), ((1, 2, 3, 4), False), ((2, 4), True)],
+    ids=["best model", "moving average", "last step"],
+)
+def test_state_dict_within_the_loop_is_a_result_only_at_the_last_step(
+    run, accelerator, peers, tmp_path, capsys, read_steps, fails
+):
+    script = Script(accelerator(run()))
+    for step, batch in enumerate(itertools.islice(script.loader, 4), 1):
+        script.train_on(batch)
+        if step in read_steps:
+            script.model.state_dict()
+    script.accelerator.save_state(tmp_path / "checkpoint")
+    if fails:
+        assert_rejected(capsys, lambda: end(script), "state_dict()")
+    else:
+        end(script)
+
+
 def test_save_after_end_training_holds_the_global_model(run, accelerator, peers, tmp_path):
     train_epoch(script := Script(accelerator(run := run(outer_lr=0.5))))
     save(script, tmp_path / "out")
@@ -83,6 +122,8 @@ def test_save_after_end_training_holds_the_global_model(run, accelerator, peers,
     save(script, tmp_path / "out")
     end(script)
     assert_saved_global(run, script, tmp_path / "out")
+    row = run.directory.load_status().learners[0]
+    assert row.finished, "otherwise the summary would say that the learner has left with local parameters"
 
 
 def test_break_inside_an_explicit_block_saves_the_global_model(run, accelerator, peers, tmp_path):

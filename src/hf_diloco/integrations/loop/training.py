@@ -1,6 +1,7 @@
 """Manages an unmodified Accelerate loop from the moment it joins the run until the script ends."""
 
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from itertools import islice
@@ -30,6 +31,7 @@ from hf_diloco.integrations.shared.model_group import ModelGroup
 from hf_diloco.integrations.shared.overrides import Hooks, temporarily
 from hf_diloco.integrations.shared.saving.missed_training import MissedTraining
 from hf_diloco.integrations.shared.saving.results import Result
+from hf_diloco.integrations.shared.saving.saves import is_unguarded
 from hf_diloco.integrations.shared.schedules import check_scheduler
 from hf_diloco.integrations.shared.setup.refusals import is_training_step, reject, reject_loop, say
 from hf_diloco.learner.leader import Leader
@@ -139,7 +141,7 @@ class AttachedTraining:
         self._after_run: AfterRun | None = None
         self._is_at_possible_end = False  # The model has not trained since it loaded the global parameters.
         self._awaits_correction = False  # of the final model, which the syncer has not received yet
-        self._holds_step = self._watches_state_dict = False
+        self._holds_step = False
         self._has_stopped_early = False
         self._error: BaseException | None = None  # deferred, because it was raised during generator cleanup
         self._batch: Any = None  # the latest one from the training dataloader
@@ -150,6 +152,8 @@ class AttachedTraining:
         self._finished_at = 0  # the script's number of updates when the run ended
         self._num_trained = 0  # updates that this process has contributed to the run
         self._saved_after = 0  # this many of them, if the script's last save was during the run
+        self._copied_after = 0  # this many of them, if it has since taken local parameters with `state_dict`
+        self._read_steps: deque[int] = deque(maxlen=2)  # the latest ones of its count at which it has called that
         self._model_save_steps: set[int] = set()  # by the script's count
         self._has_saved_at_batch = False  # The script has saved its model since it received the latest batch.
         self._saves_within_passes = False  # It has done so at a batch that was not announced as the last of its pass.
@@ -163,6 +167,8 @@ class AttachedTraining:
             vars(one.step)["_wrapped_by_lr_sched"] = True  # otherwise a scheduler warns that step() was replaced
         for handle in model.relay_inputs() if isinstance(model, ModelGroup) else ():
             self._hooks.callback(handle.remove)
+        for module in session.corrections.modules:
+            self._hooks.callback(module.register_state_dict_pre_hook(UncopiedHook(self._before_state_dict)).remove)
         if session.data is not None:
             session.data.may_skip = loaded is not None
             session.data.counts_passes = self.contract.starts_with_run
@@ -384,12 +390,18 @@ class AttachedTraining:
         learner, save = self.member.learner, self.outputs.guard.local_save
         if not (self._has_stopped_early and self._num_trained and isinstance(learner, Leader) and learner.has_peers):
             return None
-        if save is None or save.num_steps < self._num_trained or self.contract.has_loaded:
+        if self.contract.has_loaded:
+            return None
+        if save is not None and save.num_steps == self._num_trained:
+            what = f"saved this learner's local parameters in {save.directory}"
+        elif self._copied_after == self._num_trained:
+            what = "took this learner's local parameters with state_dict()"
+        else:
             return None
         return (
-            f"the script stopped early and saved this learner's local parameters in {save.directory}. Use the global "
-            "model, which goes to RUN_DIR/model. To save it in the script, call accelerator.end_training() after the "
-            "loop, before you load or save any weights, or put the loop inside `with DiLoCo(...)`."
+            f"the script stopped early and {what}. Use the global model, which goes to RUN_DIR/model. To save it in "
+            "the script, call accelerator.end_training() after the loop, before you load or save any weights, or put "
+            "the loop inside `with DiLoCo(...)`."
         )
 
     def _describe_missed_save(self) -> str | None:
@@ -456,8 +468,25 @@ class AttachedTraining:
         if self._after_run is not None:
             self._after_run.has_saved = self.member.holds_global
 
+    @uncompiled
+    def _before_state_dict(self, *_: object) -> None:
+        """Notice a save that ``LoopOutputs`` does not see, such as one with ``safetensors.torch.save_file``."""
+        self._release_step()
+        if is_unguarded():
+            return
+        if self.num_updates not in self._read_steps:
+            self._read_steps.append(self.num_updates)
+        # A moving average reads the weights at every step.
+        if self.num_updates - 1 in self._read_steps and not self.is_between_passes:
+            return
+        if self.member.holds_global or self.outputs.guard.has_stopped_with_global:
+            self._copied_after = self._saved_after = 0
+        else:
+            self._copied_after = self._num_trained
+
     def _result(self) -> Result:
         self._before_save()
+        self._copied_after = 0  # The guard records this save.
         self._has_saved_at_batch = True
         self._model_save_steps.add(self.num_updates)
         return self.member.result()._replace(num_steps=self._num_trained)
@@ -513,7 +542,7 @@ class AttachedTraining:
             self._num_trained += 1
             may_be_last = self._is_past_plan or (session.data and session.data.is_at_break)
             if may_be_last and session.num_pending == 1 and self._must_hold_step():
-                self._hold_step()
+                self._holds_step = True
             elif may_be_last or session.num_pending > 1:  # several updates have passed without a request for a batch
                 self._step()
             session.corrections.after_step(self._num_trained)
@@ -524,15 +553,8 @@ class AttachedTraining:
         # A run whose last epoch is unknown ends only after the script, so it takes no amendment.
         return self.contract.may_end_after is not None or not self.member.has_peers()
 
-    def _hold_step(self) -> None:
-        self._holds_step = True
-        if not self._watches_state_dict:  # for saves that `LoopOutputs` does not see
-            self._watches_state_dict = True
-            for module in self.session.corrections.modules:
-                self._hooks.callback(module.register_state_dict_pre_hook(UncopiedHook(self._release_step)).remove)
-
     @uncompiled
-    def _release_step(self, *_: object) -> None:
+    def _release_step(self) -> None:
         if self._holds_step and self.is_open:
             self._step()
 

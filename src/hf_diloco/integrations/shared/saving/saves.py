@@ -42,10 +42,15 @@ def shares_directory() -> bool:
     return os.environ.get("HF_DILOCO_SHARED_DIRECTORY", "").lower() in ("1", "true", "yes", "on")
 
 
+def is_unguarded() -> bool:
+    """Return whether this thread is within a guarded save, a checkpoint or another :func:`unguarded` block."""
+    return getattr(_thread, "is_saving", False)
+
+
 @contextmanager
 def unguarded() -> Iterator[None]:
     """Temporarily disable ``SaveGuard`` in this thread, so that saves write directly to their target."""
-    was_saving = getattr(_thread, "is_saving", False)
+    was_saving = is_unguarded()
     _thread.is_saving = True
     try:
         yield
@@ -105,7 +110,7 @@ class SaveGuard:
 
         Set ``on_all_ranks`` if ``write`` may create the same files on every rank, as PEFT's ``save_pretrained`` does.
         """
-        if getattr(_thread, "is_saving", False) or Path(directory).is_file():
+        if is_unguarded() or Path(directory).is_file():
             return write(directory)
         self._check_weights(weights)
         with unguarded():  # Trainer and wrapper models make nested save_pretrained calls
