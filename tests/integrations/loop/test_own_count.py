@@ -1,15 +1,17 @@
 """Tests for loops that decay their rate, or save their model, by a count of steps that falls behind the run."""
 
+import itertools
 import math
 from types import SimpleNamespace
 
 import pytest
 import torch
+from safetensors.torch import load_file, save_file
 from test_attached_loop import accelerator, assert_holds_global, assert_rejected, make_model
 from torch.utils.data import DataLoader
 
 from hf_diloco.errors import UnsupportedError
-from hf_diloco.integrations.loop import attached
+from hf_diloco.integrations.loop import after_run, attached
 from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.loop.loaders import _of_pass
 from hf_diloco.integrations.loop.own_count import OwnCount
@@ -96,30 +98,72 @@ def train_on(own, model, optimizer, batch):
     optimizer.zero_grad()
 
 
+@pytest.fixture
+def late_loop(run, accelerator, monkeypatch, tmp_path):
+    """Return a function that runs a loop of 40 steps, of which only 10 are left, and saves at an interval."""
+
+    def train(interval, growth, recipe_learners=1):
+        shared_run = run(recipe_learners=recipe_learners)
+        own, model, optimizer, loader = prepare(accelerator, shared_run, 40)
+        for batch in itertools.islice(loader, 30):  # This process stands for the other learners.
+            train_on(own, model, optimizer, batch)
+        attached.loop_of(own).leave(permanently=False)
+        attached.loop_of(own).detach()
+        own, model, optimizer, loader = prepare(accelerator, shared_run, 40)
+        for step, batch in enumerate(loader, 1):
+            training = attached.loop_of(own).training
+            if step == 10:
+                schedule = training.member.learner.schedule._replace(batch_growth=growth)
+                monkeypatch.setattr(type(training.member.learner), "schedule", schedule)
+            train_on(own, model, optimizer, batch)
+            if step % interval == 0:
+                own.save_model(model, tmp_path / "out")
+        assert_holds_global(shared_run, model)
+        return own, model, training
+
+    return train
+
+
 @pytest.mark.parametrize(
-    ("interval", "growth", "saves_after_loop", "fails"),
-    [(4, 2.0, False, True), (4, 2.0, True, False), (3, 2.0, False, False), (4, 1.05, False, False)],
+    ("interval", "growth", "last_save", "fails"),
+    [
+        (4, 2.0, None, True),
+        (4, 2.0, "save_model", False),
+        (4, 2.0, "save_file", False),
+        (3, 2.0, None, False),
+        (4, 1.05, None, False),
+    ],
 )
 def test_loop_fails_if_no_learner_reaches_its_last_save(
-    run, accelerator, monkeypatch, tmp_path, capsys, interval, growth, saves_after_loop, fails
+    late_loop, tmp_path, capsys, interval, growth, last_save, fails
 ):
-    run = run()
-    for num_steps in (30, 40):  # The first process stands for the other learners.
-        own, model, optimizer, loader = prepare(accelerator, run, 40)
-        for step, batch in enumerate(loader, 1):
-            train_on(own, model, optimizer, batch)
-            if num_steps == 40 and step % interval == 0:
-                own.save_model(model, tmp_path / "out")
-            if step == num_steps:
-                attached.loop_of(own).leave(permanently=False)
-                attached.loop_of(own).detach()
-                break
-    if saves_after_loop:
+    own, model, training = late_loop(interval, growth)
+    if last_save == "save_model":
         own.save_model(model, tmp_path / "out")
-    training = attached.loop_of(own).training
-    monkeypatch.setattr(type(training.member.learner), "schedule", Schedule(batch_growth=growth))
+    elif last_save == "save_file":
+        save_file(model.state_dict(), tmp_path / "final.safetensors")
     if fails:
         assert_rejected(capsys, training.after_script, "also save after the loop")
     else:
         training.after_script()
-    assert_holds_global(run, model)
+
+
+@pytest.mark.parametrize(
+    ("interval", "growth", "recipe_learners", "num_steps"),
+    [(4, 1.05, 1, 40), (4, 1.15, 1, 10), (3, 1.05, 1, 10), (4, 1.0, 2, 10)],
+)
+def test_late_loop_takes_its_other_steps_only_for_a_save_at_the_last(
+    late_loop, tmp_path, interval, growth, recipe_learners, num_steps
+):
+    _, model, training = late_loop(interval, growth, recipe_learners)
+    assert training.num_updates == num_steps
+    saved = load_file(tmp_path / "out" / "model.safetensors")
+    assert all(torch.equal(saved[name], value) for name, value in model.state_dict().items()) == (num_steps == 40)
+
+
+def test_late_loop_leaves_its_last_save_to_a_learner_in_the_same_directory(late_loop, monkeypatch):
+    clock = itertools.count(step=60)
+    monkeypatch.setattr(after_run, "time", SimpleNamespace(monotonic=lambda: next(clock)))
+    monkeypatch.setattr(after_run.AfterRun, "_is_result_saved", lambda _: True)
+    with pytest.raises(SystemExit, match="0"):
+        late_loop(4, 1.0)

@@ -9,6 +9,7 @@ twice as many discarded steps as the one before, so that the loop needs few epoc
 With a recipe by steps, a loop may save at its last step, so the dataloader yields batches until it has got there. These
 steps would erase a moving average of the weights, so they end as soon as the script updates one. In a run by epochs, a
 loop ends a few steps early, which it keeps in reserve. It takes them too if it saves its model in the middle of epochs.
+If the last of its regular saves is due at its last step, it also takes any others that it lacks.
 
 A slow or restarted learner may have most of those steps left. If the learners of `hf-diloco launch` share their
 directories, such a learner exits as soon as another one has saved the result and completed the script.

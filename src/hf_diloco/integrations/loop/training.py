@@ -221,6 +221,15 @@ class AttachedTraining:
     def _is_past_plan(self) -> bool:
         return self.num_updates >= self.contract.planned_updates
 
+    @property
+    def _num_script_steps(self) -> int:
+        """The optimizer steps that the script takes alone. The plan counts each batch that it accumulates by hand."""
+        return self.contract.planned_updates // self.session.observed.num_by_hand
+
+    @property
+    def _divides_batch(self) -> bool:
+        return self.member.learner.schedule.batch_growth <= 1 + LENGTH_TOLERANCE
+
     def owns_step(self, optimizer: Any) -> bool:
         """Return whether a step of ``optimizer`` is part of the synchronized training."""
         return self._is_inside or optimizer in members_of(inner_optimizer(self.session.setup.optimizer))
@@ -406,20 +415,25 @@ class AttachedTraining:
 
     def _describe_missed_save(self) -> str | None:
         """Explain that no learner has reached the last of the script's regular saves, which is at its last step."""
-        steps = sorted(self._model_save_steps - {0})
-        if not (steps and self._saved_after and self._after_run and self._position.is_by_epochs):
+        if not (self._saved_after and self._after_run and self._position.is_by_epochs):
             return None
-        interval, num_planned = steps[0], self.contract.planned_updates // self.session.observed.num_by_hand
-        is_regular = steps == list(range(interval, self.num_updates + 1, interval))
-        saves_at_end = is_regular and num_planned % interval == 0 and self.num_updates < num_planned
         # If the batch is divided, a slow learner can leave that save to a faster one.
-        if not saves_at_end or self.member.learner.schedule.batch_growth <= 1 + LENGTH_TOLERANCE:
+        if not self._is_last_save_ahead() or self._divides_batch:
             return None
+        interval = min(self._model_save_steps - {0})
         return (
             f"the script saves its model every {interval} steps, but the learners could not divide its batch, so this "
-            f"one has completed the run after {self.num_updates} of {num_planned} steps, and has not saved the final "
-            "model. Use RUN_DIR/model, which has it. To get it from the script, also save after the loop."
+            f"one has completed the run after {self.num_updates} of {self._num_script_steps} steps, and has not saved "
+            "the final model. Use RUN_DIR/model, which has it. To get it from the script, also save after the loop."
         )
+
+    def _is_last_save_ahead(self) -> bool:
+        """Return whether the script saves its model at an interval that ends with its last step, which is to come."""
+        steps = sorted(self._model_save_steps - {0})
+        if not steps or self.num_updates >= self._num_script_steps:
+            return False
+        interval = steps[0]
+        return steps == list(range(interval, self.num_updates + 1, interval)) and self._num_script_steps % interval == 0
 
     def report_missed_save(self) -> None:
         """Tell the user, at most once, if a script that is exiting may not have saved the final model."""
@@ -532,7 +546,8 @@ class AttachedTraining:
         session = self.session
         session.budget.num_taken += bool(self._accelerator.sync_gradients)
         counts_steps = self._position.counts_recipe_steps or self._num_passes > self.contract.planned_passes
-        if self._after_run and self._accelerator.sync_gradients and counts_steps:
+        is_far_from_save = self._takes_last_steps and not session.budget.has_only_reserve_left
+        if self._after_run and self._accelerator.sync_gradients and (counts_steps or is_far_from_save):
             self._after_run.after_extra_step(self.contract.planned_updates - self.num_updates)
         if not self.is_open:
             return
@@ -595,13 +610,19 @@ class AttachedTraining:
         observed, num_batches = self.session.observed, len(self._losses)
         return sum(self._losses.values()) * max(observed.count_in(num_batches), observed.num_by_hand) / num_batches
 
-    def _may_save_in_reserve(self) -> bool:
-        """Return whether a run by epochs has ended just before a step at which the script may save its model."""
+    def _may_save_in_last_steps(self) -> bool:
+        """Return whether a run by epochs has ended before a step at which the script may save its model.
+
+        A slow or restarted loop can have many steps left, so it takes them only for a save that it is known to make.
+        If the run's batch is larger than the script's, all learners would have to, which would undo their speedup.
+        """
         # The budget of a loop that accumulates by hand counts batches.
-        is_comparable = self._position.is_by_epochs and self.session.observed.num_by_hand == 1
-        if not (is_comparable and self.session.budget.has_only_reserve_left):
+        if not (self._position.is_by_epochs and self.session.observed.num_by_hand == 1):
             return False
-        return any(gather_object([self._saves_within_passes]))  # rank 0 may save alone
+        has_script_steps = self._position.num_run_steps >= (1 - LENGTH_TOLERANCE) * self._num_script_steps
+        lacks_last_save = has_script_steps and self._divides_batch and self._is_last_save_ahead()
+        is_worthwhile = self.session.budget.has_only_reserve_left or lacks_last_save
+        return any(gather_object([self._saves_within_passes and is_worthwhile]))  # rank 0 may save alone
 
     def _finish(self) -> None:
         with Hooks() as cleanup:
@@ -612,7 +633,7 @@ class AttachedTraining:
                 cleanup.pop_all()
                 self.session.end_steps()
         self._finished_at = self.num_updates
-        self._takes_last_steps = self._position.counts_recipe_steps or self._may_save_in_reserve()
+        self._takes_last_steps = self._position.counts_recipe_steps or self._may_save_in_last_steps()
         self._after_run = AfterRun(self.session.setup, self._hooks, self.member.learner.run_key)
         _announce_later_training(self._after_run.inner)
         self._missed_training.record_end(self.member.learner.global_step)
