@@ -399,7 +399,7 @@ class Recovered(Event, kw_only=True, tag="recovered"):
     tokens_lost: float = 0.0  # in those merges
     lost_until: int = 0  # the step of the newest merge that this or an earlier recovery has lost
     ancestry: Ancestry | None = None
-    step: int | None = None  # of the recipe
+    step: int | None = None  # of the recipe; only an estimate if merges were replayed
 
 
 class ShardRestored(Event, kw_only=True, tag="shard"):

@@ -367,7 +367,7 @@ class RunCoordinator:
         if waits_for and self.view.started:
             logger.warning(
                 "[syncer · step %d] Waiting for %d learners (min_quorum); %d are ready.",
-                self.outer_step,
+                self.step,
                 waits_for["learners_needed"],
                 waits_for["learners_here"],
             )

@@ -210,8 +210,8 @@ def test_data_coverage_is_shown_during_and_after_run():
     dataset = {"dataset": "a", "learner_ids": [0, 2], "num_examples": 100, "num_trained": 70, "num_unread": 30}
     status, file = {**STATUS, "coverage": [dataset]}, io.StringIO()
     Display(Console(file=file)).end({**status, "state": "finished"})
-    for text in (rendered(status, 80), file.getvalue()):
-        assert "data: 70 examples trained (0.70 epochs), 0 repeated, 30 unread" in text
+    for text, ending in ((rendered(status, 80), " or unmerged;"), (file.getvalue(), ";")):
+        assert f"data: 70 examples trained (0.70 epochs), 0 repeated, 30 unread{ending}" in text
     assert "data:" not in rendered(STATUS)
 
 

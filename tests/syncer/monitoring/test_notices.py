@@ -23,7 +23,7 @@ def test_each_notice_is_shown_once(tmp_path):
     tape.write("refusal", learner_id=1, update_id="a", reason="NaN", start_over=False)
     tape.write("refusal", learner_id=1, fragment_index=0, reason="misfit")
     assert notices.poll() == [
-        "Resumed the run at step 1,200.",
+        "Resumed the run.",
         "Learner 1 restarted; at least 4,096 unmerged tokens were lost.",
         "Warning: they read the same",
         "Learner 1 was rejected: another layout",
@@ -69,5 +69,5 @@ def test_shard_recovery_is_announced_only_after_disconnect(tmp_path):
     assert notices.poll() == ["Syncer shard 12 is back."]
     tape.warn(lost, lost_shard=12)
     tape.write("recovered", incarnation=2, outer_step=5, fragments=[])
-    assert notices.poll() == [f"Warning: {lost}", "Syncer shard 12 is back.", "Resumed the run at step 5."]
+    assert notices.poll() == [f"Warning: {lost}", "Syncer shard 12 is back.", "Resumed the run."]
     tape.close()

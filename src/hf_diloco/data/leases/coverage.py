@@ -75,9 +75,13 @@ class Coverage:
     unit: str = "examples"
 
     def __str__(self) -> str:
+        return self.describe()
+
+    def describe(self, *, may_be_pending: bool = False) -> str:
+        """Give the counts. With ``may_be_pending``, learners may hold steps on the examples that count as unread."""
         epochs = f" ({self.num_trained / self.num_examples:.2f} epochs)" if self.num_examples else ""
         unread = "" if self.num_unread is None else f", {self.num_unread:,} unread"
-        unread += " or unmerged" if self.num_unread else ""
+        unread += " or unmerged" if self.num_unread and may_be_pending else ""
         ids = ", ".join(map(str, self.learner_ids[-_MAX_LISTED_IDS:]))
         if len(self.learner_ids) > _MAX_LISTED_IDS:
             ids += f" and {len(self.learner_ids) - _MAX_LISTED_IDS:,} more"

@@ -87,11 +87,11 @@ def recover(
     for index in range(state.layout.num_fragments):
         state.stamp(index, incarnation)
     shards.serve_resumed()
-    logger.info("[syncer · step %d] Resumed from %s and %d later merges.", step, saved.checkpoint.path, len(merges))
+    logger.info("[syncer] Resumed from %s and %d later merges.", saved.checkpoint.path, len(merges))
     if lost:
         tape.warn(
             f"Lost {len(lost)} merges ({tokens:,.0f} tokens) because their journal entries are missing or damaged. "
-            "This happens after a power failure, or if the directory was copied during the run. The run resumes from "
-            f"step {saved.facts.scale.step(step)} without them."
+            "This happens after a power failure, or if the directory was copied during the run. The run resumes "
+            "without them."
         )
     return Recovery(protocol, merges, lost_until)

@@ -98,6 +98,8 @@ class Display:
         if self._explains_batch and status.recipe_batch_size not in (None, self._recipe_batch_size):
             self._recipe_batch_size = status.recipe_batch_size
             unit = status.coverage[0].unit if status.coverage else "examples"
+            if status.recipe_batch_size == 1:
+                unit = "batch" if unit == "batches" else "example"
             self.message(f"One step of the recipe has {status.recipe_batch_size:,} {unit} (--recipe-batch-size).")
         if self._live:
             self._follow_resize(self._live)

@@ -163,7 +163,8 @@ def _unavailable_shards(status: Status) -> str:
 
 def coverage_lines(status: Status) -> list[str]:
     """Format one line per dataset with the numbers of trained, repeated and unread examples."""
-    return [f"data: {dataset}" for dataset in sorted(status.coverage, key=lambda one: one.learner_ids)]
+    datasets = sorted(status.coverage, key=lambda one: one.learner_ids)
+    return [f"data: {dataset.describe(may_be_pending=status.state != 'finished')}" for dataset in datasets]
 
 
 def source_lines(status: Status) -> list[str]:

@@ -63,7 +63,7 @@ class Notices:
 def _text(event: events.Event) -> str | None:
     match event:
         case events.Recovered():
-            return f"Resumed the run at step {event.outer_step if event.step is None else event.step:,}."
+            return "Resumed the run."  # The status gives the recipe's step, which the event only estimates.
         case events.Join() if event.tokens_lost:
             lost = f"at least {event.tokens_lost:,} unmerged tokens were lost"  # as of its last report
             return f"Learner {event.learner_id} restarted; {lost}."
