@@ -82,6 +82,10 @@ def check_selection(job: Job, savers: list[Attempt]) -> Iterator[str]:
     has_holder = any(Path(best[0].checkpoint).is_relative_to(one.directory) for one in savers)
     if (is_uploaded or has_holder) and selected != lowest:
         yield f"best model: RUN_DIR/model has a loss of {selected}, but the lowest was {lowest}"
+    if status.missing_best and has_holder:
+        yield "best model: the run lacks it, although its script has finished"
+    if selected != lowest and not status.missing_best:
+        yield f"best model: the run counts as complete with a loss of {selected}, but the lowest was {lowest}"
     if is_uploaded:
         return
     if (kept := status.kept_models.get(best[0].stage)) is None:

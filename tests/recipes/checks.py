@@ -339,7 +339,9 @@ def check_refused_rates(job: Job, refused: list[Script]) -> Iterator[str]:
 def check_exits(job: Job) -> Iterator[str]:
     """Check that all processes have ended as they do on one machine, and that there is a model."""
     syncer = job.syncers[-1]
-    if syncer.exit_code:
+    # `check_selection` confirms that no script which has finished could have uploaded that model.
+    lacks_best = syncer.exit_code is not None and job.directory.load_status().missing_best
+    if (syncer.exit_code or 0) != (78 if lacks_best else 0):
         yield f"exit code: {syncer.exit_code} from the syncer, after {syncer.terminal[-1:]}"
     for script in job.scripts:
         has_wrong_batch = script.attempt.recipe != script.attempt.machine.recipe

@@ -28,6 +28,7 @@ from hf_diloco.syncer.status.shortfall import (
     left_out_remedy,
     name_learners,
     shortfall_lines,
+    wrong_model_lines,
 )
 
 
@@ -45,7 +46,8 @@ class RunResult:
         resumable: Whether the run is unfinished and has a checkpoint to resume from.
         local_saves: Paths to which the script saved a learner's local parameters instead of the global model.
         is_incomplete: Whether the run finished without some or all of a site's data, with outdated buffers, more
-            than 5 % short of what its script trains alone, or without the files that its scripts wrote on Ray's nodes.
+            than 5 % short of what its script trains alone, without the best model that its script has saved, too soon
+            after averaging models that were long apart, or without the files that its scripts wrote on Ray's nodes.
     """
 
     finished: bool
@@ -122,7 +124,7 @@ def caveats(
     loads_best = any(checkpoint.loads_best for checkpoint in status.script_results.best)
     if left and not (result.local_saves or loads_best):
         lines.append(f"{name_learners(left)} left early. A model that the script saved there holds local parameters.")
-    return [*lines, *shortfall_lines(status, commands, interrupted)]
+    return [*lines, *wrong_model_lines(status, commands), *shortfall_lines(status, commands, interrupted)]
 
 
 def cleanup_advice(result: RunResult, status: Status, directory: RunDirectory) -> list[str]:

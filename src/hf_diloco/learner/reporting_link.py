@@ -3,7 +3,7 @@
 Trainer evaluates for the last time after its learner has received the final model and left the run. That evaluation is
 often the best one, so the connection stays open for it. The learner takes no further part in the protocol meanwhile.
 The connection also stays open for what the last callbacks write into the model, and for a script that ends with the
-run's best model to download or upload it.
+run's best model to download or upload it. A learner that stops early and leaves a run that goes on can only upload.
 """
 
 import logging
@@ -49,10 +49,14 @@ class ReportingLink:
         self._link = link
         self._report: ms.ScriptEvaluated | None = None
         self._first_syncer = 0
-        self._has_final_model = False  # The syncer has released the learner on the current connection.
+        self._release: ms.Released | None = None  # on the current connection
         self._is_latecomer = False  # It was released before its first report, so no best model was announced to it.
         self._stays_open = False
         self._drain_seconds = 0.0
+
+    @property
+    def _has_final_model(self) -> bool:
+        return self._release is not None and self._release.is_final
 
     def await_final_loss(self, owner: object) -> None:
         """Stay open after the training until the final loss is reported, ``owner`` is deleted or the process exits."""
@@ -117,11 +121,6 @@ class ReportingLink:
         answer = self._ask(ms.BestTensors(), pack_tensors(values), ms.BestReceived, interrupted)
         return answer is not None and answer.message == ms.BestReceived(is_stored=True)
 
-    @property
-    def can_download_best(self) -> bool:
-        """Whether the run has ended with this learner connected, and the syncer has a copy of :attr:`best_model`."""
-        return self._stays_open and self.best_model is not None and bool(self.best_model.digest)
-
     def download_best(self, digest: str, interrupted: Callable[[], bool], fragment_index: int | None) -> Tensor | None:
         """Return the payload of a ``BestPart``, or None if it does not arrive."""
         request = ms.NeedBestPart(digest=digest, fragment_index=fragment_index)
@@ -135,7 +134,7 @@ class ReportingLink:
         if not self._stays_open:
             return None
         self._link.send(message, payload)
-        while self._has_final_model:
+        while self._release is not None:
             event = self.receive(_POLL_SECONDS)
             if isinstance(event, Received):
                 content = None if event.payload is None else event.payload.clone()
@@ -160,6 +159,9 @@ class ReportingLink:
             self._stays_open = self.expects_last_evaluation or self.expects_amendment
             message = replace(message, will_evaluate=self.expects_last_evaluation, will_amend=self.expects_amendment)
             message = replace(message, may_skip_evaluation=self.outlives_learner)
+        elif isinstance(message, ms.Goodbye) and self._release and self._report and self._report.loads_best:
+            self._stays_open = message.for_good
+            message = replace(message, will_evaluate=message.for_good)
         self._link.send(message, payload)
 
     def receive(self, timeout_seconds: float) -> LinkEvent | None:
@@ -172,10 +174,10 @@ class ReportingLink:
                     self._link.send(self._report)
             case Received(message=ms.BestModel() as best_model):
                 self.best_model = best_model
-            case Received(message=ms.Released(is_final=True)):
-                self._has_final_model = True
+            case Received(message=ms.Released() as release):
+                self._release = release
             case LinkDown():
-                self._has_final_model = False
+                self._release = None
         return event
 
     def queued_bytes(self) -> int:

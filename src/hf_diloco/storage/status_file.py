@@ -236,6 +236,7 @@ class Status(Struct, kw_only=True):
     kept_models: dict[str, KeptModel] = field(default_factory=dict)  # for the best evaluations of scripts, by stage
     uploaded_stage: str | None = None  # A learner has uploaded the evaluated weights of this stage's best model.
     lost_scores: list[ScriptScore] = field(default_factory=list)  # These are better, but their weights are gone.
+    missing_best: ScriptScore | None = None  # A script has selected and saved it, but the run's model is another one.
     setting_warnings: list[str] = field(default_factory=list)  # The run has overridden these settings of scripts.
     mirror_step: Annotated[int | None, _help("Global step of the newest copy in the mirror.")] = None
     mirror_age_seconds: Annotated[float | None, _help("Age of the mirror's newest copy, or time without any.")] = None
@@ -258,6 +259,8 @@ class Status(Struct, kw_only=True):
     batch_growth: Annotated[float | None, _help("Mean combined batch, relative to the recipe's.")] = None
     # The saved model has these buffers and frozen parameters from an earlier step, which is 0 for the initial value.
     outdated_tensors: dict[str, int] = field(default_factory=dict)
+    # The saved model is an average of models that were long apart, which needs this much more training.
+    num_repair_steps: int = 0
     loss_spikes: Annotated[int, _help("Spikes of the training loss since the syncer started.")] = 0
     lasting_spike: LastingSpike | None = None
     later_spike: LastingSpike | None = None  # If several spikes have not passed, this is the newest.

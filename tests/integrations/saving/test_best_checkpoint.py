@@ -6,6 +6,7 @@ import math
 import re
 import shlex
 import shutil
+import threading
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
@@ -39,6 +40,7 @@ from hf_diloco.syncer.history.restore import restore_if_empty
 from hf_diloco.syncer.monitoring.formatting import evaluation_line
 from hf_diloco.syncer.monitoring.result import selection_lines
 from hf_diloco.syncer.status.offers import script_results
+from hf_diloco.syncer.status.shortfall import is_incomplete
 from hf_diloco.tools.report.charts import overview
 from hf_diloco.tools.report.timeline import Timeline
 
@@ -300,10 +302,75 @@ def test_learner_names_a_better_model_that_another_one_saves_elsewhere(tmp_path,
     checkpoint.mkdir(parents=True)
     best = BestModel(cost=-0.9, checkpoint=str(checkpoint), description="accuracy 0.9")
     trainer = Mock(args=Mock(output_dir=str(tmp_path / "out" / "learner-0")), state=Mock(best_metric=None))
-    reports = Mock(best_model=best, can_download_best=False)
-    member = Mock(learner=Mock(Leader, reports=reports), data=Mock(gather=lambda own: [own]))
-    assert BestCheckpoint(trainer).to_download(member) is None
+    assert BestCheckpoint(trainer).to_download(member_told_of(best)) is None
     assert ("cannot load the best model of the run: accuracy 0.9" in caplog.text) == warns
+
+
+def member_told_of(best, *, has_finished=True):
+    learner = Mock(Leader, reports=Mock(best_model=best))
+    return Mock(learner=learner, holds_global=has_finished, data=Mock(gather=lambda own: [own]))
+
+
+@pytest.mark.parametrize(
+    ("fields", "has_finished", "own_metric", "is_needed"),
+    [
+        ({"digest": "d"}, True, 0.6, True),
+        ({}, True, 0.6, True),
+        ({"digest": "d"}, False, 0.6, False),
+        ({"digest": "d"}, True, 0.9, False),
+        ({"is_exact": True}, True, 0.6, False),
+        ({"checkpoint": "/other/machine"}, True, 0.6, False),
+    ],
+    ids=["copy", "gone", "the run continues", "not saved by choice", "final model", "its holder uploads it"],
+)
+def test_when_a_script_must_not_continue_without_the_best_model(tmp_path, fields, has_finished, own_metric, is_needed):
+    best = BestModel(**{"cost": -0.9, "checkpoint": "", "description": "accuracy 0.9", "is_exact": False} | fields)
+    trainer = Mock(args=Mock(output_dir=str(tmp_path), greater_is_better=True), state=Mock(best_metric=own_metric))
+    found = BestCheckpoint(trainer).to_download(member_told_of(best, has_finished=has_finished))
+    assert found == (best if is_needed else None)
+
+
+def test_script_fails_until_the_only_holder_of_the_best_model_has_returned(run, monkeypatch, tmp_path):
+    monkeypatch.setattr(Catalog, "_with_stand_in", lambda self, entry, earlier: entry)
+    best = crash_both(run(), [0.9])
+    weights, hidden = weights_in(best), best.parent.rename(tmp_path / "hidden")
+    second = run(link_timeout_seconds=1.0)
+    second.thread.start()
+    with pytest.raises(IncompleteResultError, match=r"Restart the learner that has saved it.*accuracy 0\.9"):
+        selecting(second, [0.6], learner_id=1).train()
+    second.thread.join(DEADLINE_SECONDS)
+    assert second.directory.load_status().missing_best.value == 0.9
+
+    hidden.rename(best.parent)
+    third = run(may_extend=True)
+    third.train(selecting(third, []))
+    assert third.directory.load_status().missing_best is None
+    assert_equal(weights_in(third.directory.model), weights)
+    shutil.rmtree(best.parent)
+    fourth = run(may_extend=True)
+    fourth.train(trainer := scoring_download(selecting(fourth, [], learner_id=1), 0.9))
+    assert_equal(trainer.model.state_dict(), weights)
+
+
+def test_learner_that_stops_early_uploads_its_best_model_while_the_run_continues(run, monkeypatch):
+    class StopsAfterItsBest(TrainerCallback):
+        def on_save(self, args, state, control, **kwargs):
+            control.should_training_stop = True
+
+        def on_train_end(self, args, state, control, **kwargs):
+            has_left.set()
+
+    class Outlasts(TrainerCallback):
+        def on_step_end(self, args, state, control, **kwargs):
+            assert has_left.wait(DEADLINE_SECONDS)
+
+    monkeypatch.setattr(Catalog, "_checkpoint", lambda self, entry: None)  # The syncer has no copy of its own.
+    run, has_left = run(expected_learners=2, finish_wait_seconds=0), threading.Event()
+    early = selecting(run, [0.9], StopsAfterItsBest())
+    later = selecting(run, [], Outlasts(), learner_id=1, eval_steps=12, save_steps=12)
+    run.train(early, later)
+    assert run.directory.load_status().missing_best is None
+    assert_equal(weights_in(run.directory.model), weights_in(early.state.best_model_checkpoint))
 
 
 @pytest.mark.parametrize("is_edited", [False, True])
@@ -363,14 +430,21 @@ def test_upload_is_deleted_when_an_extension_ends_with_a_better_model(run):
     assert not (second.directory.evaluated / "uploaded").exists()
 
 
-def test_result_stays_the_syncers_copy_if_the_upload_cannot_be_stored(run, monkeypatch):
-    failing = Mock(side_effect=OSError("No space left on device"))
-    monkeypatch.setattr("hf_diloco.syncer.learners.best_upload.save_file", failing)
-    run = run()
-    run.train(selecting(run, [0.9], max_steps=4))
+def test_run_is_incomplete_until_the_upload_can_be_stored(run, monkeypatch):
+    failing, first = Mock(side_effect=OSError("No space left on device")), run()
+    with monkeypatch.context() as full_disk:
+        full_disk.setattr("hf_diloco.syncer.learners.best_upload.save_file", failing)
+        first.train(trainer := as_only_reader(selecting(first, [0.9], max_steps=4)))
     assert failing.call_count == 1
-    assert "holds global weights within about" in summary(run)
-    assert not (run.directory.evaluated / "uploaded").exists()
+    assert "holds global weights within about" in summary(first)
+    assert not (first.directory.evaluated / "uploaded").exists()
+    assert is_incomplete(first.directory.load_status())
+    assert re.search("lacks the exact weights.*checkpoint-2.*--extend", summary(first))
+
+    second = run(may_extend=True)
+    second.train(as_only_reader(selecting(second, [], max_steps=4)))
+    assert not is_incomplete(second.directory.load_status())
+    assert_equal(weights_in(second.directory.model), weights_in(trainer.state.best_model_checkpoint))
 
 
 @pytest.mark.parametrize("deleted", ["_gone-back", "_best"])
@@ -581,5 +655,6 @@ def test_status_names_the_saved_checkpoint_if_the_best_evaluation_has_none(run):
     assert [(one.value, one.checkpoint) for one in results.best] == [(0.6, trainer.state.best_model_checkpoint)]
     assert [one.value for one in results.best_unsaved] == [0.9]
     assert re.search("Best model: .*accuracy 0.9", summary(run))
+    assert run.directory.load_status().missing_best is None, "the script has chosen not to keep it"
     from_tape = latest_run(run.directory).catalog(read_history(run.directory.tape))
     assert script_results(from_tape) == results

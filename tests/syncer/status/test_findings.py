@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 from hf_diloco.cli.app import make_app
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines
+from hf_diloco.storage.catalog.scores import ScriptScore
 from hf_diloco.storage.status_file import LearnerStatus, Status, write_status
 from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines
 from hf_diloco.syncer.status.run_clock import RunClock
@@ -103,6 +104,9 @@ def test_run_by_epochs_is_incomplete_if_a_lost_learner_leaves_any_example_unread
         (0, {}, 78),
         (0, {"stopped_early": True}, 0),
         (2000, {}, 0),
+        (2000, {"missing_best": ScriptScore(checkpoint="checkpoint-2")}, 78),
+        (2000, {"outer_step": 400, "num_repair_steps": 21, "stopped_early": True}, 78),
+        (2000, {"outer_step": 400, "num_repair_steps": 20, "stopped_early": True}, 0),
         (2000, {"outdated_tensors": {"ema": 0}}, 78),
         (2000, {"outdated_tensors": {"ema": 0}, "stopped_early": True}, 78),
     ],

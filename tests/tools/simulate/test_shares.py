@@ -1,13 +1,17 @@
 """Tests that an update counts by its share of the work, whichever round it falls into."""
 
 import itertools
+from pathlib import Path
 
 import pytest
 import torch
 
 from hf_diloco import SyncerConfig
 from hf_diloco.algorithm.divergence import is_too_far_apart
+from hf_diloco.storage.resume_command import RunCommands
 from hf_diloco.syncer.merge.unrepaired import warn_if_unrepaired
+from hf_diloco.syncer.status.builder import _while_running
+from hf_diloco.syncer.status.shortfall import is_incomplete, wrong_model_lines
 from hf_diloco.tools.simulate.virtual_network import Speed
 from hf_diloco.tools.simulate.virtual_run import VirtualRun
 
@@ -179,6 +183,17 @@ def test_stop_warns_until_training_has_repaired_an_average(caplog):
         caplog.clear()
         warn_if_unrepaired(run.syncer.view, run.syncer._directory, run.syncer._tape)
         assert ("recent average" in caplog.text) == warns
+
+
+@pytest.mark.parametrize(("until", "expected"), [(240, True), (345, False)])
+def test_run_that_ends_early_is_incomplete_until_training_has_repaired_an_average(until, expected):
+    run = after_long_absence()
+    run.run(until=until)
+    run.syncer.save()
+    status = _while_running(run.syncer, run.now)
+    status.state, status.stopped_early = "finished", True
+    assert is_incomplete(status) == expected
+    assert ("To repair the model" in " ".join(wrong_model_lines(status, RunCommands(Path(), "host:1")))) == expected
 
 
 def test_warning_of_an_average_names_the_last_checkpoint_before_it(caplog):

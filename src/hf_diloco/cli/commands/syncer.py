@@ -90,8 +90,8 @@ def syncer(
 
     When training ends, the syncer writes the global model to DIR/model and exits. After Ctrl-C or SIGTERM, it saves
     the current model and exits with code 1, and the learners keep training. `hf-diloco stop` stops them too. A run
-    that has finished without a site's data, with outdated buffers, or more than 5 % short of what its script
-    trains alone, exits with 78.
+    that has finished with an incomplete model exits with 78, and the summary gives the remedy. Such a model lacks
+    a site's data, trained buffers or more than 5 % of its training, or is not the best one that the script saved.
 
     To resume after a stop or a crash, run the same command again. Running learners reconnect automatically. With
     --mirror, the command also resumes the run on another host.

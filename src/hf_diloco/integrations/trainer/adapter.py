@@ -401,9 +401,12 @@ class TrainerAdapter:
             if self.member is not None and session.last_step.awaits_train_end:
                 session.last_step.after_train_end()
         if best := self._evaluations.missing_best:
+            remedy = (
+                "Use RUN_DIR/model." if best.digest else "Restart the learner that has saved it, and then this one."
+            )
             raise IncompleteResultError(
                 "The best model of the run could not be downloaded from the syncer, and the script would continue "
-                f"with a worse one. Use RUN_DIR/model. The best model has {best.description}"
+                f"with a worse one. {remedy} The best model has {best.description}"
             )
         if session.last_step.must_raise:
             trainer.save_model(_internal_call=True)  # The script's own save will not be reached.

@@ -104,7 +104,7 @@ class Evaluations:
         download = None
         if isinstance(member.learner, Leader):
             download = partial(member.learner.reports.download_best, best.digest, member.shutdown.interrupted)
-        if not member.learner.load_downloaded(download):
+        if not (best.digest and member.learner.load_downloaded(download)):
             self.missing_best = best
             return False
         score: float | None = best.cost

@@ -33,7 +33,7 @@ class Goodbye(Message):
     preempted: bool = False  # It is shutting down after a signal.
     is_early_stop: bool = False  # Its script has ended the training, and does not wait for the global model.
     is_eviction: bool = False  # The syncer has written this message on the learner's behalf.
-    will_evaluate: bool = False  # The connection stays open for its script's evaluation of the final model.
+    will_evaluate: bool = False  # The connection stays open for its script's last evaluation, or its best model.
     will_amend: bool = False  # The connection stays open for what its last callbacks write into that model's state.
     may_skip_evaluation: bool = False  # Its script evaluates after the training, if it does so at all.
 

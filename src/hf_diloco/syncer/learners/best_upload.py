@@ -1,14 +1,14 @@
 """Takes the best model from the learner that has saved it, if the syncer's own copy is only near it or is missing.
 
 The syncer keeps the global model of the moment at which it hears of an evaluation. A merge may have come first, and a
-learner that trains alone evaluates steps that are not merged yet. So, once the run has finished:
+learner that trains alone evaluates steps that are not merged yet. So, once a learner has left the run:
 
 1. A learner whose script has loaded its best checkpoint sends ``OfferBest``, unless it knows of an exact copy.
 2. The syncer answers ``BestWanted`` with the names of the tensors that it needs, which may be none.
 3. The learner sends them in ``BestTensors`` messages, each of which is answered by ``BestReceived``.
 
-The model thus crosses the link once in a run, and not after each improvement. Its files stay in ``evaluated/``, so that
-a finished run that is opened again, or is extended without finding a better model, has the same result.
+A learner thus sends at most one model, and not each improvement. Its files stay in ``evaluated/``, so that a finished
+run that is opened again, or is extended without finding a better model, has the same result.
 """
 
 import contextlib
@@ -47,6 +47,11 @@ _SCORE_FILE = "score.json"  # It is written last.
 def upload_digest(score: ScriptScore) -> str:
     """Name an uploaded model, so that a download cannot continue with the one that replaces it."""
     return f"{UPLOADED} {score.stage} {score.cost}"
+
+
+def _is_offered(entry: ScriptScore, score: ms.Score) -> bool:
+    """Compare without the stage, which the syncer may have named differently. A checkpoint may not name its weights."""
+    return entry.is_of(score._replace(stage=entry.stage, weights=score.weights or entry.weights))
 
 
 @dataclass
@@ -112,7 +117,7 @@ class BestUpload:
     def _begin(self, learner_id: int, score: ms.Score | None) -> tuple[str, ...]:
         """Begin to take an offered model, and return the names of its tensors. Return none if it is not needed."""
         entries = self._catalog.scores.entries
-        entry = next((one for one in entries if score is not None and one.is_of(score)), None)
+        entry = next((one for one in entries if score is not None and _is_offered(one, score)), None)
         if entry is None or not self._is_needed(entry):
             return ()
         self._discard()

@@ -141,6 +141,8 @@ class ScoreReports:
 
     def wait_notes(self, now: float) -> list[str]:
         """Describe the wait for those learners."""
+        if self._rounds.phase is not RunPhase.FINISHED:  # One that has stopped early may be uploading its best model.
+            return []
         return [
             f"The summary waits for learner {learner_id} to evaluate the final model, for as long as the evaluation "
             "makes progress. To skip it, stop the syncer with Ctrl-C."

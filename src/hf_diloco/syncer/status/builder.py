@@ -28,6 +28,7 @@ from hf_diloco.syncer.run import RunCoordinator
 from hf_diloco.syncer.status.accounting import Ledger
 from hf_diloco.syncer.status.offers import describe_catalog
 from hf_diloco.syncer.status.run_clock import RunClock
+from hf_diloco.syncer.status.scores import missing_best
 
 _NUM_NAMED_BATCHES = 3
 _MAX_BATCH_TEXT = 400
@@ -171,10 +172,12 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     status.setting_warnings = list(run.shared_progress.setting_warnings)
     if run.saved:
         status.outdated_tensors = run.initial_model.auxiliary.outdated_steps()
+        status.num_repair_steps = max(run.view.repaired_at - run.view.outer_step, 0)
     status.stopped_early = run.has_stopped_early
     _describe_incidents(status, run)
     run.health.describe(status)
     describe_catalog(status, run.catalog)
+    status.missing_best = missing_best(status)
     run.wait_report.describe(status, now)
     for learner in status.learners:
         if (reason := run.evictions.reasons.get(learner.learner_id)) is not None:

@@ -44,16 +44,34 @@ def last_evaluation_line(status: Status) -> str:
     return f"Last evaluation by the script{remark}: {describe_score(latest)}"
 
 
-def selected_score(status: Status) -> ScriptScore | None:
-    """Return the score whose model replaces the last one in ``RUN_DIR/model``, because the script ends with it."""
+def _selecting_stage(status: Status) -> str | None:
+    """Return the stage whose best model is the result of a finished run, because the script ends with it."""
     results = status.script_results
     stage = max(results.stages.values(), key=lambda one: (one.incarnation, one.loads_best), default=None)
     if status.state != "finished" or stage is None or not stage.loads_best:
         return None
-    name = stage.deciding_name(results.recent)
-    if name != status.uploaded_stage and name not in status.kept_models:
+    return stage.deciding_name(results.recent)
+
+
+def selected_score(status: Status) -> ScriptScore | None:
+    """Return the score whose model replaces the last one in ``RUN_DIR/model``, because the script ends with it."""
+    name = _selecting_stage(status)
+    if name is None or (name != status.uploaded_stage and name not in status.kept_models):
         return None
-    return next((score for score in results.selected if score.stage == name and score.model != "final"), None)
+    return next((one for one in status.script_results.selected if one.stage == name and one.model != "final"), None)
+
+
+def missing_best(status: Status) -> ScriptScore | None:
+    """Return the best score of a finished run, if a script has saved its model and the syncer has no exact copy."""
+    name = _selecting_stage(status)
+    if name is None:
+        return None
+    candidates = [score for score in status.lost_scores if score.metric]
+    kept = status.kept_models.get(name)
+    is_exact = name == status.uploaded_stage or (kept is not None and kept.is_exact and not kept.has_other_buffers)
+    if not is_exact:
+        candidates += [score for score in status.script_results.selected if score.model != "final"]
+    return next((score for score in candidates if score.stage == name and score.checkpoint and score.loads_best), None)
 
 
 def best_model_lines(status: Status, run_dir: Path | None = None) -> list[str]:
@@ -84,7 +102,7 @@ def describe_best(score: ScriptScore, kept: KeptModel | None, run_dir: Path | No
     if kept is not None:
         lines.append(export_advice(kept, run_dir))
     if score.checkpoint and (kept is None or kept.has_other_buffers or abs(kept.steps_ahead) > _NEAR_STEPS):
-        lines.append(_saved_by_script(score))
+        lines.append(saved_by_script(score))
     return lines
 
 
@@ -93,11 +111,12 @@ def lost_score_lines(status: Status) -> list[str]:
     lines = []
     for score in status.lost_scores:
         line = f"The syncer does not have the weights of a model that scored better: {describe_score(score)}."
-        lines.append(f"{line} {_saved_by_script(score)}" if score.checkpoint else line)
+        lines.append(f"{line} {saved_by_script(score)}" if score.checkpoint else line)
     return list(dict.fromkeys(lines))
 
 
-def _saved_by_script(score: ScriptScore) -> str:
+def saved_by_script(score: ScriptScore) -> str:
+    """Say where the checkpoint of a score is."""
     return f"The script saved it to {_printable(score.checkpoint)} on {_printable(score.host)}."
 
 

@@ -9,7 +9,7 @@ from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.storage.resume_command import RunCommands
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.status.findings import has_failed, left_out_lines, unread_partitions
-from hf_diloco.syncer.status.scores import has_stopped_improving
+from hf_diloco.syncer.status.scores import has_stopped_improving, saved_by_script, selected_score
 
 # Losses below this share of the planned tokens do not explain a shortfall.
 _TOLERATED_LOSS = 0.01
@@ -71,12 +71,38 @@ def find_shortfall(status: Status, interrupted: Sequence[int] = ()) -> Shortfall
 
 
 def is_incomplete(status: Status) -> bool:
-    """Return whether the model of a finished run lacks a site's data, part of its length, or some trained buffers."""
+    """Return whether the model of a finished run lacks data, steps or buffers, or is not the selected one."""
     if status.state != "finished":
         return False
     # A script that stops early has chosen to leave out the rest.
     lacks_training = (_was_cut_short(status) or bool(left_out_lines(status))) and not status.stopped_early
-    return lacks_training or bool(status.outdated_tensors)
+    return lacks_training or bool(status.outdated_tensors or status.missing_best) or _is_unrepaired(status)
+
+
+def _is_unrepaired(status: Status) -> bool:
+    """Return whether a run has ended well before it was expected to, and its result is an average that is too recent.
+
+    The run only averages models if it expects enough steps to repair that, but this number is an estimate.
+    """
+    return status.num_repair_steps > LENGTH_TOLERANCE * status.outer_step and not selected_score(status)
+
+
+def wrong_model_lines(status: Status, commands: RunCommands) -> list[str]:
+    """Say why the model of a finished run is not the one that its script would give, and how to get that one."""
+    instruction = commands.instruction(commands.extend())
+    lines = []
+    if best := status.missing_best:
+        lines.append(
+            f"{commands.run_dir / 'model'} lacks the exact weights of the best model. {saved_by_script(best)} Use that "
+            f"checkpoint. To upload it from there, {instruction}."
+        )
+    if _is_unrepaired(status):
+        lines.append(
+            "The run has ended too soon after averaging models that were long apart. To repair the model, train about "
+            f"{status.num_repair_steps / status.outer_step:.0%} longer: raise the length unless the run ended early, "
+            f"and then {instruction}."
+        )
+    return lines
 
 
 def _was_cut_short(status: Status) -> bool:

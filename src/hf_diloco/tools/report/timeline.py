@@ -22,7 +22,7 @@ from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines, quali
 from hf_diloco.syncer.status.incidents import incident_lines
 from hf_diloco.syncer.status.machine_time import machine_time, machine_time_line
 from hf_diloco.syncer.status.scores import best_model_lines
-from hf_diloco.syncer.status.shortfall import shortfall_lines
+from hf_diloco.syncer.status.shortfall import shortfall_lines, wrong_model_lines
 
 MAX_SAMPLES = 4096  # merges that a timeline keeps, which is several for each point of a chart
 
@@ -212,7 +212,7 @@ class Timeline:
         commands = RunCommands(run_dir, status.address)
         self.warnings = [*left_out_lines(status), *incident_lines(status, commands), *quality_warnings(status)]
         if status.state == "finished":
-            self.warnings += shortfall_lines(status, commands)
+            self.warnings += [*wrong_model_lines(status, commands), *shortfall_lines(status, commands)]
         self.payoff = [machine_time_line(status), *payoff_lines(status), *best_model_lines(status)]
         time = machine_time(status)
         self.goodput = time.merged if time else None

@@ -105,16 +105,22 @@ class BestCheckpoint:
                 return
 
     def to_download(self, member: Membership) -> BestModel | None:
-        """Return the run's best model if this learner must download it. If it cannot, say how to get that model."""
+        """Return the run's best model if the script must not continue without it. Only name any other better one."""
         better = self._better_model(member)
-        if better and isinstance(member.learner, Leader):
-            args, metric = self._trainer.args, self._trainer.state.best_metric
-            # With save_steps > eval_steps, the script has chosen not to keep some of its own models.
-            is_own = metric is not None and better.cost == (-metric if args.greater_is_better else metric)
-            if is_own or not member.learner.reports.can_download_best:
-                logger.warning("%s cannot load the best model of the run: %s", member, better.description)
-                better = None
+        if better and not self._must_load(better, member):
+            logger.warning("%s cannot load the best model of the run: %s", member, better.description)
+            better = None
         return cast(BestModel | None, member.data.gather(better)[0])
+
+    def _must_load(self, better: BestModel, member: Membership) -> bool:
+        args, metric = self._trainer.args, self._trainer.state.best_metric
+        # With save_steps > eval_steps, the script has chosen not to keep some of its own models.
+        is_own = metric is not None and better.cost == (-metric if args.greater_is_better else metric)
+        if is_own or not member.holds_global:  # A run that continues has no result yet.
+            return False
+        # Without a digest, it is the final model, which this script has evaluated too, or its holder is uploading it.
+        is_gone = not (better.is_exact or better.checkpoint)
+        return bool(better.digest) or is_gone
 
     def _better_model(self, member: Membership) -> BestModel | None:
         best = member.learner.reports.best_model if isinstance(member.learner, Leader) else None
