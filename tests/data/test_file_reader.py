@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import datasets
 import fsspec
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -19,15 +20,18 @@ from accelerate import PartialState
 from accelerate.data_loader import DataLoaderDispatcher
 
 from hf_diloco import shard_dataset
+from hf_diloco.data.leases.state import DatasetState, Reader
 from hf_diloco.data.readers import read_errors
 from hf_diloco.data.readers.files import parquet
 from hf_diloco.data.readers.files.names import keys_of, name_of
+from hf_diloco.data.readers.files.open_file import Findings, OpenFile
 from hf_diloco.data.readers.files.reader import FileReader
+from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.data.readers.sequential import StreamReader
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.samplers import NotDistributableError
 from hf_diloco.errors import ConfigError
-from hf_diloco.protocol.data_records import COMPONENT_SIZE, CONCLUSIVE, FILE_SIZE, DataPlan, Lease, split_keys
+from hf_diloco.protocol.data_records import COMPONENT_SIZE, CONCLUSIVE, FILE_SIZE, DataPlan, DataSpec, Lease, split_keys
 
 pytestmark = pytest.mark.fast
 
@@ -394,22 +398,59 @@ def test_checks_differ_if_streams_diverge_after_their_first_examples():
     assert sum(check.weight for check in set(second) - set(first)) == CONCLUSIVE
 
 
+def is_found_to_read_other_examples(earlier_checks, checks):
+    data, reader = DatasetState(DataSpec("", "stream", None, 1)), Reader("", "", 1, [])
+    data.compare(reader, earlier_checks)
+    data.compare(reader, checks)
+    return reader.reads_other_examples
+
+
 @pytest.mark.parametrize(
-    ("edit", "weight"),
+    ("edit", "is_proven"),
     [
-        (lambda stream: stream.filter(lambda row: row["id"] != 90), CONCLUSIVE),
-        (lambda stream: stream.map(lambda row: {"id": row["id"] + 1}), 0),
-        (lambda stream: stream.map(lambda row: {"share": 1 / (row["id"] - 90)}), 0),
+        (lambda stream: stream.filter(lambda row: row["id"] != 90), True),
+        (lambda stream: stream.map(lambda row: {"id": row["id"] + 1}), False),
+        (lambda stream: stream.map(lambda row: {"share": 1 / (row["id"] - 90)}), False),
     ],
     ids=["other rows", "other content", "bad row"],
 )
-def test_only_another_length_proves_that_a_file_has_other_examples(edit, weight):
+def test_another_length_proves_that_a_file_has_other_examples(edit, is_proven):
     stream = generated(files=[0, 1])
-    known = {check.key: check.digest for check in first_epoch(stream)[0].checks}
-    failed = {
-        check for check in first_epoch(edit(stream))[0].checks if known.get(check.key, check.digest) != check.digest
-    }
-    assert max((check.weight for check in failed), default=0) == weight
+    earlier, later = (first_epoch(one)[0].checks for one in (stream, edit(stream)))
+    assert is_found_to_read_other_examples(earlier, later) == is_proven
+
+
+def checks_of_partly_read_file(*, kind="rows", dropped=(7,), added=0, batch_size=10):
+    stream = datasets.Dataset.from_dict({"id": range(4000)}).to_iterable_dataset(2)
+    if kind == "tables":
+        stream = stream.with_format("arrow")
+    if kind == "bad row":
+        stream = stream.filter(lambda row: 1 / (row["id"] % 2000 - 3))
+    if kind == "rows":
+        stream = stream.filter(lambda row: row["id"] % 2000 not in dropped)
+    else:
+        stream = stream.filter(lambda rows: ~np.isin(np.array(rows["id"]) % 2000, dropped), batched=True, batch_size=50)
+    stream = stream.with_format(None).map(
+        lambda rows: {"id": [number + added for number in rows["id"]]}, batched=True, batch_size=batch_size
+    )
+    split, findings = SplitStream(stream), Findings()
+    for key in split.components[0].shards:
+        file = OpenFile(split, Lease(0, key, 0, ((550, 600),)), 0, findings)
+        assert len(list(iter(file.next_example, None))) == 50
+    return findings.checks
+
+
+@pytest.mark.parametrize("kind", ["rows", "batches", "tables", "bad row"])
+def test_filter_that_differs_after_the_first_rows_is_found_before_the_file_ends(kind):
+    earlier, later = (checks_of_partly_read_file(kind=kind, dropped=dropped) for dropped in [(7,), (7, 400)])
+    assert is_found_to_read_other_examples(earlier, later)
+
+
+@pytest.mark.parametrize("edit", [{"added": 1}, {"batch_size": 1000}], ids=["other content", "reads further ahead"])
+def test_edit_that_keeps_the_rows_in_place_is_not_taken_for_other_examples(edit):
+    earlier, later = (checks_of_partly_read_file(dropped=(7, 700), **options) for options in [{}, edit])
+    assert earlier != later
+    assert not is_found_to_read_other_examples(earlier, later)
 
 
 @pytest.mark.parametrize("value", ["true", None])

@@ -324,6 +324,26 @@ def test_learner_is_stopped_if_its_stream_differs_after_its_first_examples(run, 
     assert second.syncer.status()["state"] == "finished"
 
 
+@pytest.mark.parametrize("remedy", ["restore", "declare"])
+def test_learner_is_stopped_if_its_filter_differs_after_the_first_rows_of_its_files(run, monkeypatch, remedy):
+    def script(run, max_steps, *, is_edited):
+        data = datasets.Dataset.from_dict({"input_ids": [divmod(number, 250) for number in range(2000)]})
+        files = data.to_iterable_dataset(2).filter(lambda row: not is_edited or row["input_ids"][0] % 4 != 2)
+        return learner(run, 0, files, max_steps=max_steps, per_device_train_batch_size=100)
+
+    first = run()
+    first.train(script(first, 6, is_edited=False))
+    second = run(may_extend=True)
+    second.thread.start()
+    stopped = script(second, 12, is_edited=True)
+    with pytest.raises(LearnerRefusedError, match=r"other examples than an earlier reader.*HF_DILOCO_SAME_DATA=1"):
+        stopped.train()
+    monkeypatch.setenv("HF_DILOCO_SAME_DATA", str(int(remedy == "declare")))
+    script(second, 12, is_edited=remedy == "declare").train()
+    second.thread.join(DEADLINE_SECONDS)
+    assert second.syncer.status()["state"] == "finished"
+
+
 def test_data_is_distributed_when_using_add_callback(run):
     run = run(expected_learners=2, min_quorum=2)
     trainers = [learner(run, None, table(40)) for _ in range(2)]

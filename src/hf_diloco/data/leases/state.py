@@ -10,7 +10,7 @@ from hf_diloco.data.leases.epoch_progress import EpochProgress
 from hf_diloco.data.leases.quarantine import Quarantine
 from hf_diloco.protocol.data_records import CONCLUSIVE, FILE_SIZE, Check, DataSpec, StepData
 
-_MAX_CHECKS = 256
+_MAX_CHECKS = 1024
 
 
 @dataclass

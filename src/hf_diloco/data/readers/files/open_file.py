@@ -13,6 +13,7 @@ from hf_diloco.protocol.data_records import COMPONENT_SIZE, CONCLUSIVE, Check, L
 
 _CHUNK_SIZE = 16  # examples that are read together, because switching the random state is slow
 _ROWS_PER_COUNT = 1024  # while none of them is bad
+_CHECKED_OFFSETS = frozenset({0, *(1 << power for power in range(7, 30))})
 
 
 class ReadError(NamedTuple):
@@ -92,10 +93,7 @@ class OpenFile:
             self._findings.failed.append(failure)
         elif self._has_ended:
             self._findings.ended.append((self.lease, self._offset))
-            # The user may repair bad rows, which changes the length.
-            weight = 0 if self._has_bad_rows else CONCLUSIVE
-            key = digest_of(self._seed, "length", self._has_bad_rows)
-            self._findings.checks.append(Check(key, self._offset, weight))
+            self._check("length", self._offset, CONCLUSIVE)
         return None
 
     def _open(self) -> None:
@@ -105,7 +103,7 @@ class OpenFile:
         self._examples = self._stream.examples(self._shard, self._seed, self._tally)
         self._offset = 0  # of the next example
         self._num_rows_counted = 0.0
-        self._has_bad_rows = False
+        self._num_bad_rows = 0
 
     def _read_chunk(self) -> None:
         """Read a few examples. In a mixture, read until more rows are consumed, to learn how many an example takes."""
@@ -127,7 +125,7 @@ class OpenFile:
     def _read_one(self, chunk: list[tuple[int, Any]]) -> None:
         offset, (start, stop) = self._offset, self._unread[0]
         value = next(self._examples, self)
-        self._has_bad_rows |= self._tally.num_bad > 0
+        self._num_bad_rows += self._tally.num_bad
         if self._tally.num_bad or self._tally.num_tried >= _ROWS_PER_COUNT or value is self:
             count = self._tally.take_count(self.lease.base + offset, self._shard.label)
             if count is not None and (offset >= start or value is self):  # the others belong to another lease
@@ -136,16 +134,28 @@ class OpenFile:
             self._has_ended = True
             return
         self._offset += 1
-        if offset == 0:
-            # Releases of a library may store the same example in different columns.
-            key = digest_of(self._seed, "first", sorted(columns_of(value)))
-            self._findings.checks.append(Check(key, example_digest(value)))
+        if offset in _CHECKED_OFFSETS:
+            self._check_example(offset, value)
         if offset >= start:
             chunk.append((offset, value))
             self._num_retries, self._has_failed = 0, False
             self._unread.popleft()
             if offset + 1 < stop:
                 self._unread.appendleft((offset + 1, stop))
+
+    def _check_example(self, offset: int, value: Any) -> None:
+        """Record two checks that together show whether the example at an offset comes from another row.
+
+        Neither is enough alone. The content also depends on tokenization and augmentation, and the number of removed
+        rows on how far a batched function has read ahead.
+        """
+        place = offset, sorted(columns_of(value))  # Releases of a library may store an example in different columns.
+        self._check(("content", place), example_digest(value), 1)
+        self._check(("removed", place), self._tally.num_removed, CONCLUSIVE - 1)
+
+    def _check(self, subject: object, digest: int, weight: int) -> None:
+        # The user may repair bad rows, which moves the later examples.
+        self._findings.checks.append(Check(digest_of(self._seed, subject, self._num_bad_rows), digest, weight))
 
     def _retry(self, error: Exception) -> None:
         """Start the file again. An error that is not known to be transient gets one more attempt."""

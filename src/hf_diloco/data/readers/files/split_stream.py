@@ -311,8 +311,11 @@ def _pipeline(shard: StreamFile, seed: int, tally: Tally, rows: list[Any] | None
             # Mixing a source with others adds stages, which must not change the order within a half-read file.
             num_shuffles = sum(type(one).__name__ == _SHUFFLE for one in shard.stages[:depth])
             stage.generator = np.random.default_rng([seed, depth if shard.seeds_by_depth else num_shuffles])
-            stage = _with_counted_buffer(stage, tally) if counts_buffers else stage
-        if kind in _MAPS and not stage.iter_arrow and not inspect.iscoroutinefunction(stage.function):
+            if counts_buffers:  # A source with many open files would otherwise get too few examples.
+                stage = _with_meters(stage, tally, tally.shuffles)
+        if kind in _MAPS and stage.iter_arrow:
+            stage = _with_meters(stage, tally, tally.table_maps)
+        elif kind in _MAPS and not inspect.iscoroutinefunction(stage.function):
             stage = GuardedMap(stage, tally)
         elif kind == "FormattedExamplesIterable" and _decodes(stage):
             stage = GuardedDecoding(stage, tally)
@@ -320,12 +323,12 @@ def _pipeline(shard: StreamFile, seed: int, tally: Tally, rows: list[Any] | None
     return pipeline
 
 
-def _with_counted_buffer(shuffle: Any, tally: Tally) -> CountedRows:
-    """Count the input and output of a shuffle. A source with many open files would otherwise get too few examples."""
+def _with_meters(stage: Any, tally: Tally, meters: list[tuple[RowMeter, RowMeter]]) -> CountedRows:
+    """Count the input and output of a stage with a new pair of ``meters``."""
     before, after = RowMeter(), RowMeter()
-    tally.shuffles.append((before, after))
-    shuffle.ex_iterable = CountedRows(shuffle.ex_iterable, tally, before)
-    return CountedRows(shuffle, tally, after)
+    meters.append((before, after))
+    stage.ex_iterable = CountedRows(stage.ex_iterable, tally, before)
+    return CountedRows(stage, tally, after)
 
 
 def _first_rows(shard: StreamFile, count: int) -> list[bytes] | None:

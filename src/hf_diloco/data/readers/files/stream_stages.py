@@ -35,6 +35,8 @@ class Tally:
 
     mixture: RowMeter = field(default_factory=RowMeter)
     shuffles: list[tuple[RowMeter, RowMeter]] = field(default_factory=list)  # the input and output of later ones
+    table_maps: list[tuple[RowMeter, RowMeter]] = field(default_factory=list)  # likewise, of those without a guard
+    num_removed_under_guard: int = 0
     # The rest is since the last count.
     tried: Counter[object] = field(default_factory=Counter)  # the rows that each guarded stage has received
     num_bad: int = 0
@@ -45,6 +47,12 @@ class Tally:
         """The rows that have entered the mixture, without those that still wait in a shuffle buffer."""
         shares = (after.num_rows / max(before.num_rows, 1) for before, after in self.shuffles)
         return self.mixture.num_rows * math.prod(shares)
+
+    @property
+    def num_removed(self) -> int:
+        """How many more rows the filters and maps have received than they have returned."""
+        num_removed_from_tables = sum(before.num_rows - after.num_rows for before, after in self.table_maps)
+        return self.num_removed_under_guard + num_removed_from_tables
 
     @property
     def num_tried(self) -> int:
@@ -78,7 +86,8 @@ class RowGuard:
         self._tally.tried[self._key] += len(rows)
         outputs = self._try(rows)
         if outputs is None and len(rows) > 1:
-            return self._apply([row for row in rows if self._try([row]) is not None])
+            outputs = self._apply([row for row in rows if self._try([row]) is not None])
+        self._tally.num_removed_under_guard += len(rows) - len(outputs or ())
         return outputs or []
 
     def _try(self, rows: list[Any]) -> list[Any] | None:
