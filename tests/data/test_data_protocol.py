@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from hf_diloco.core.spans import SpanSet
 from hf_diloco.data.leases import positions
+from hf_diloco.data.overlap.sample import Part
 from hf_diloco.data.readers.orders import permute
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry, Fork
@@ -145,6 +146,14 @@ def test_learner_with_other_content_must_not_repeat_those_that_continue(digests,
     world.kill(2)
     world.run(until=world.now + 1)
     assert not any(2 in world.data.unchecked_peers(who, world.rounds.members) for who in range(2))
+
+
+@pytest.mark.parametrize(("declares_same_data", "part"), [(False, Part(None, 1)), (True, None)])
+def test_reader_of_an_unchecked_partition_has_that_partition_as_its_part(declares_same_data, part):
+    world = World(DataSpec("data", "stream", None, BATCH))
+    joining = replace(hello("new", world.spec), num_shards=2, declares_same_data=declares_same_data)
+    world.data.join(3, joining, has_started=False)
+    assert world.data.part_of(3) == part
 
 
 @pytest.mark.parametrize(

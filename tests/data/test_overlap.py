@@ -9,7 +9,8 @@ import torch
 
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.overlap.digests import ExampleDigests
-from hf_diloco.data.overlap.sample import SAMPLE_SIZE, TrainedSample
+from hf_diloco.data.overlap.sample import SAMPLE_SIZE, Part, TrainedSample
+from hf_diloco.data.partition.assignment import shard_positions
 from hf_diloco.errors import MessageError
 from hf_diloco.learner.data.overlap import OverlapReporter
 from hf_diloco.protocol import messages as ms
@@ -24,7 +25,7 @@ class World:
     def __init__(self, *coverage):
         self.warnings, self.notified, self.reports = [], [], []
         self.is_linked = True
-        self.peers, self.stopped = {}, set()
+        self.peers, self.parts, self.stopped = {}, {}, set()
         links = SimpleNamespace(send=self.send)
         tape = SimpleNamespace(warn=lambda text, learner_ids: self.warnings.append(text))
         self.check = OverlapCheck(links, tape, lambda: coverage)
@@ -38,7 +39,7 @@ class World:
         def send(report):
             if self.is_linked:
                 self.reports.append(report)
-                self.check.take(learner_id, report, self.peers.get(learner_id, ()))
+                self.check.take(learner_id, report, self.peers.get(learner_id, ()), self.parts.get(learner_id))
             return self.is_linked
 
         return OverlapReporter(torch.nn.Identity(), send)
@@ -103,6 +104,44 @@ def test_stopped_learner_may_return_with_other_examples():
         world.stopped = set()
         world.check.take(1, ms.TrainedExamples(digests=tuple(digests), limit=1000), [0])
         assert world.stopped == stopped
+
+
+@pytest.mark.parametrize(
+    ("parts", "is_known", "expected"),
+    [
+        ({0: Part(None, 0), 2: Part(None, 1)}, True, True),
+        ({0: Part(None, 0), 2: Part(None, 0)}, True, False),
+        ({0: Part(None, 0), 1: Part(None, 1)}, True, False),
+        ({0: Part("data", 0), 2: Part("data", 2)}, False, True),
+        ({0: Part("data", 0), 2: Part("data", 2)}, True, False),
+        ({0: Part("data", 0), 2: Part("other", 2)}, False, False),
+    ],
+    ids=["partitions", "successor", "declared", "other content", "same content", "sites"],
+)
+def test_examples_were_missed_only_if_unchecked_parts_overlap(parts, is_known, expected):
+    coverage = Coverage(dataset="data", is_known=is_known), Coverage(dataset="other", is_known=is_known)
+    world, restarted = World(*coverage), World(*coverage)
+    world.parts = parts
+    overlap = world.train([np.arange(500), np.arange(500, 1000), np.arange(500)])
+    assert (overlap.learner_ids, overlap.has_missed_examples) == ((0, 2), expected)
+    assert ("the model is incomplete" in overlap.warning()) == expected
+    restarted.check.restore(msgspec.json.decode(msgspec.json.encode(world.check.snapshot()), type=TrainedSample))
+    assert restarted.check.latest == overlap
+
+
+@pytest.mark.parametrize("num_passes", [(3, 1), (1.5, 0.5), (1.2, 0.2), (1.2, 0.2, 0.2, 0.2)])
+def test_partitions_of_an_endless_stream_do_not_overlap_at_unequal_speeds(num_passes):
+    size, num_learners = 5000, len(num_passes)
+    world = World()
+    world.peers = {who: list(range(who)) for who in range(num_learners)}
+    world.train([shard_positions(0, int(size * own), num_learners, who) % size for who, own in enumerate(num_passes)])
+    assert (world.stopped, world.warnings) == (set(), [])
+
+
+@pytest.mark.parametrize(("num_across", "is_overlapping"), [(1200, False), (1201, True)])
+def test_overlap_needs_three_times_as_many_repeats_across_learners_as_within(num_across, is_overlapping):
+    own = np.arange(2000, 2400)
+    assert bool(World().train([np.r_[:num_across, own, own], np.arange(num_across)]).unexplained) == is_overlapping
 
 
 @pytest.mark.parametrize("seed", range(12))

@@ -413,7 +413,8 @@ class RunCoordinator:
                     self._links.send([learner_id], stamped(message, message.num_bytes, time.monotonic()), payload)
                 self._handle(learner_id, message)
             case ms.TrainedExamples():
-                self.overlap.take(learner_id, message, self.data.unchecked_peers(learner_id, self.view.members))
+                peers = self.data.unchecked_peers(learner_id, self.view.members)
+                self.overlap.take(learner_id, message, peers, self.data.part_of(learner_id))
             case ms.Staying():
                 self._auxiliary.leave(learner_id, is_final=True)
                 self.evaluations.final.confirm(learner_id)

@@ -19,6 +19,7 @@ from hf_diloco.launcher.outcome import RunResult, caveats
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.storage.status_file import as_status
 from hf_diloco.syncer.monitoring.formatting import overlap_line
+from hf_diloco.syncer.status.shortfall import is_incomplete
 
 pytestmark = pytest.mark.fast
 
@@ -165,3 +166,27 @@ def test_learner_is_stopped_if_its_partition_of_a_one_shot_stream_overlaps(run, 
     run.train(first, SimpleNamespace(train=join_later))
     assert may_finish.is_set()
     assert run.syncer.status()["state"] == "finished"
+
+
+class ShuffleInPlace(TrainerCallback):
+    def __init__(self, rows, seed):
+        self.rows, self.seed = rows, seed
+
+    def on_epoch_begin(self, *_, **__):
+        random.Random(self.seed).shuffle(self.rows)
+
+
+@pytest.mark.filterwarnings("ignore:The data of learners")
+@pytest.mark.parametrize("remedy", [None, "seed", "declaration"])
+def test_run_is_incomplete_if_a_shuffle_in_the_first_epoch_repeats_a_learner_that_has_ended(run, monkeypatch, remedy):
+    monkeypatch.setenv("HF_DILOCO_SAME_DATA", str(int(remedy == "declaration")))
+    for learner_id in range(2):
+        stage = run(may_extend=True, start_timeout_seconds=0, finish_wait_seconds=0, link_timeout_seconds=0.1)
+        rows = [{"input_ids": divmod(number, 256)} for number in range(1024)]
+        trainer = learner(stage, learner_id, rows, max_steps=4 * (learner_id + 1), per_device_train_batch_size=128)
+        trainer.add_callback(ShuffleInPlace(rows, seed=0 if remedy == "seed" else learner_id))
+        stage.train(trainer)
+    status = as_status(stage.syncer.status())
+    assert (status.state, status.overlap.num_sampled) == ("finished", 1024)
+    assert bool(status.overlap.unexplained) == (remedy != "seed")
+    assert is_incomplete(status) == (remedy is None)

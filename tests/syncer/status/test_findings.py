@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 
 from hf_diloco.cli.app import make_app
 from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.overlap.estimate import Overlap
 from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines
 from hf_diloco.storage.catalog.scores import ScriptScore
 from hf_diloco.storage.status_file import LearnerStatus, Status, write_status
@@ -109,6 +110,8 @@ def test_run_by_epochs_is_incomplete_if_a_lost_learner_leaves_any_example_unread
         (2000, {"outer_step": 400, "num_repair_steps": 20, "stopped_early": True}, 0),
         (2000, {"outdated_tensors": {"ema": 0}}, 78),
         (2000, {"outdated_tensors": {"ema": 0}, "stopped_early": True}, 78),
+        (2000, {"overlap": Overlap(unexplained=0.2)}, 0),
+        (2000, {"overlap": Overlap(unexplained=0.2, has_missed_examples=True)}, 78),
     ],
 )
 def test_syncer_fails_if_the_model_is_incomplete(tmp_path, monkeypatch, num_trained, changes, code):

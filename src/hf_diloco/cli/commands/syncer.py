@@ -91,7 +91,7 @@ def syncer(
     When training ends, the syncer writes the global model to DIR/model and exits. After Ctrl-C or SIGTERM, it saves
     the current model and exits with code 1, and the learners keep training. `hf-diloco stop` stops them too. A run
     that has finished with an incomplete model exits with 78, and the summary gives the remedy. Such a model lacks
-    a site's data, trained buffers or more than 5 % of its training, or is not the best one that the script saved.
+    some of the data, trained buffers or more than 5 % of its training, or is not the best one that the script saved.
 
     To resume after a stop or a crash, run the same command again. Running learners reconnect automatically. With
     --mirror, the command also resumes the run on another host.
@@ -186,7 +186,8 @@ def _serve(
         final = directory.load_status()
         outdated = outdated_tensors_warning(final.outdated_tensors)
         shortfall = find_shortfall(final)
-        problems = [*left_out_lines(final), *(shortfall.causes if shortfall else []), outdated]
+        overlap = final.overlap.warning() if final.overlap and final.overlap.has_missed_examples else ""
+        problems = [*left_out_lines(final), *(shortfall.causes if shortfall else []), outdated, overlap]
         for line in filter(None, [*problems, *selection_lines(final, directory.model)]):
             display.message(line)
         display.message("To train it further, pass --extend. Unless it ended early, also raise its length.")

@@ -7,7 +7,9 @@ estimates how many of the repeats are caused by the way the data is divided (``e
 
 With two learners, a finding takes about 50 repeats. With dozens, an overlap between only two of them looks like
 duplicates in the corpus and causes no warning, as do examples that a learner trains on again after losing its steps.
+So does an overlap that is less than about twice the duplicates that the corpus has.
 
 In `hf-diloco status --json`, `overlap` gives the shares of `num_sampled` examples that are `shared` between learners,
-`repeated` for any reason and `unexplained`, and the `learner_ids` that overlap.
+`repeated` for any reason and `unexplained`, and the `learner_ids` that overlap. `has_missed_examples` is true if they
+were meant to divide one dataset.
 """

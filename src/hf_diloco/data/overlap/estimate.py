@@ -17,6 +17,7 @@ from hf_diloco.data.overlap.sample import TrainedSample
 
 _MIN_SHARE = 0.02  # of the trained examples; less is not worth a warning
 _MIN_DEVIATIONS = 5  # standard deviations above chance, because the test is repeated throughout a run
+_MIN_SPREAD = 3  # times that of duplicates; see `_is_spread_widely`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,6 +33,7 @@ class Overlap:
         unexplained: The repeats that are neither duplicates in the corpus nor counted by the ledger. It is 0 unless
             they are clearly more than chance would give.
         learner_ids: The learners that have examples in common, if ``unexplained`` is not 0.
+        has_missed_examples: Whether learners that divide one dataset overlap, and so have missed a part of it.
     """
 
     num_sampled: int = 0
@@ -39,6 +41,7 @@ class Overlap:
     repeated: float = 0.0
     unexplained: float = 0.0
     learner_ids: tuple[int, ...] = ()
+    has_missed_examples: bool = False
 
     def __str__(self) -> str:
         # The share of repeats in a sample would seem to contradict the ledger's exact count, which is shown beside it.
@@ -49,11 +52,12 @@ class Overlap:
 
     def warning(self) -> str:
         """Describe the unexplained overlap and its remedy."""
+        consequence = " Other examples were missed, so the model is incomplete." if self.has_missed_examples else ""
         return (
             f"The data of learners {', '.join(map(str, self.learner_ids))} overlaps: {self.shared:.0%} of the trained "
             f"examples were also trained by another learner, and about {self.unexplained:.0%} of the run's work is "
-            "repeated needlessly. Give all learners the same dataset and seed every split and shuffle, so that it can "
-            "be distributed, and do not turn HF_DILOCO_DISTRIBUTE_DATA off. Otherwise, train on "
+            f"repeated needlessly.{consequence} Give all learners the same dataset and seed every split and shuffle, "
+            "so that it can be distributed, and do not turn HF_DILOCO_DISTRIBUTE_DATA off. Otherwise, train on "
             "hf_diloco.shard_dataset(dataset), and add by_content=True for a PyTorch IterableDataset whose order "
             "differs between learners. Far more may be repeated if the learners cut the same text into other blocks."
         )
@@ -80,12 +84,11 @@ def estimate_overlap(sample: TrainedSample, coverage: Sequence[Coverage] = ()) -
         for digest, count in num_copies.items()
         if 2 <= count <= len(sizes)
     }
-    excess, deviation = _beyond_chance(
-        [(num_copies[digest], spread) for digest, spread in spreads.items()],
-        [size / num_sampled for size in sizes.values()],
-    )
+    repeats = [(num_copies[digest], spread) for digest, spread in spreads.items()]
+    excess, deviation = _beyond_chance(repeats, [size / num_sampled for size in sizes.values()])
     excess -= _reassigned_share(coverage, groups) * num_sampled
-    is_overlapping = excess >= max(_MIN_SHARE * num_sampled, _MIN_DEVIATIONS * deviation)
+    is_significant = excess >= max(_MIN_SHARE * num_sampled, _MIN_DEVIATIONS * deviation)
+    is_overlapping = is_significant and _is_spread_widely(repeats, len(sizes))
     involved = {learner_id for digest, spread in spreads.items() if spread > 1 for learner_id in examples[digest]}
     return Overlap(
         num_sampled=num_sampled,
@@ -94,6 +97,20 @@ def estimate_overlap(sample: TrainedSample, coverage: Sequence[Coverage] = ()) -
         unexplained=excess / num_sampled if is_overlapping else 0.0,
         learner_ids=tuple(sorted(involved)) if is_overlapping else (),
     )
+
+
+def do_parts_overlap(sample: TrainedSample, coverage: Sequence[Coverage]) -> bool:
+    """Return whether the parts of some data overlap, among those that the ledger does not know to be disjoint."""
+    unchecked = {None, *(dataset.dataset for dataset in coverage if not dataset.is_known)}
+    for dataset in unchecked:
+        counts: dict[int, dict[int, int]] = {}
+        for learner_id, part in sample.parts.items():
+            if part.dataset == dataset:  # A learner that takes over a partition may read it from its start.
+                counts[part.number] = Counter(counts.get(part.number)) + Counter(sample.counts.get(learner_id))
+        overlap = estimate_overlap(TrainedSample(sample.limit, counts), coverage)
+        if overlap is not None and overlap.unexplained:
+            return True
+    return False
 
 
 def _groups(sample: TrainedSample, coverage: Sequence[Coverage]) -> dict[int, int]:
@@ -129,6 +146,17 @@ def _beyond_chance(repeats: Sequence[tuple[int, int]], shares: Sequence[float]) 
         excess += (num_copies - 1) * (1 - (num_copies - num_groups) / expected)
         variance += (num_copies - 1) ** 2 / expected  # the variance of the collisions is at most their mean
     return excess, math.sqrt(variance)
+
+
+def _is_spread_widely(repeats: Sequence[tuple[int, int]], num_groups: int) -> bool:
+    """Return whether far more copies have gone to another group than any correct division would send there.
+
+    The partitions of an endless stream are no random division. A fast learner reaches the second pass over the corpus
+    alone, and finds the examples of each slower one as often as its own, however small their shares of the work are.
+    """
+    num_across = sum(spread - 1 for _, spread in repeats)
+    num_within = sum(num_copies - spread for num_copies, spread in repeats)
+    return num_across > _MIN_SPREAD * (num_groups - 1) * num_within
 
 
 def _reassigned_share(coverage: Sequence[Coverage], groups: Mapping[int, int]) -> float:

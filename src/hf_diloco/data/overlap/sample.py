@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 DIGEST_BITS = 52  # exact in any JSON reader
 SAMPLE_SIZE = 8192  # at least half of it is filled, which measures a share to about one percentage point
@@ -12,6 +13,13 @@ def digest_limit(num_examples: int) -> int:
     return 1 << (DIGEST_BITS - (num_examples // SAMPLE_SIZE).bit_length())
 
 
+class Part(NamedTuple):
+    """A learner's part of some data. The other parts of that data should have other examples."""
+
+    dataset: str | None  # that the ledger divides; None for the stream that `shard_dataset` has divided
+    number: int  # the learner's id, or its partition
+
+
 @dataclass
 class TrainedSample:
     """The trained examples whose digests are below ``limit``. Checkpoints store it.
@@ -20,11 +28,13 @@ class TrainedSample:
         limit: The exclusive upper bound of the digests in the sample.
         counts: For each learner, how often it has trained on each digest.
         verified: The learners whose examples are identified by their leased positions. See ``TrainedExamples``.
+        parts: The part of each learner that has one. It still counts after the learner has left.
     """
 
     limit: int = 1 << DIGEST_BITS
     counts: dict[int, dict[int, int]] = field(default_factory=dict)
     verified: list[int] = field(default_factory=list)
+    parts: dict[int, Part] = field(default_factory=dict)
 
     @property
     def num_entries(self) -> int:

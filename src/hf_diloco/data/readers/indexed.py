@@ -31,7 +31,7 @@ class TableReader:
         self.num_prefetched = source.loader.num_workers * (source.loader.prefetch_factor or 0)  # batches
         self._source = source
         self._seed = plan.spec.seed
-        self._checked_epoch = 0  # learners compare the first epoch when they join
+        self._checked_epoch = -1
         kind = _GenerationSampler if source.spec.can_regroup else _QueueSampler
         self._sampler = kind(source, plan.spec, self.queue, self.sizes)
         self._loader: Iterable[Any]
@@ -70,7 +70,7 @@ class TableReader:
         self._loader = ()
 
     def _check(self, epoch: int) -> None:
-        """Record the content and order of an epoch, which a script or callback may have changed since the start."""
+        """Record the content and order of an epoch, which a script or callback may have changed since joining."""
         self._checked_epoch, source = epoch, self._source
         # A bad example is blamed on the batch that contains it.
         with contextlib.suppress(Exception), without_tokenizer_threads():

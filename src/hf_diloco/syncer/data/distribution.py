@@ -14,6 +14,7 @@ from hf_diloco.data.leases.identity import describe_dataset, find_dataset
 from hf_diloco.data.leases.ledger import DataLedger
 from hf_diloco.data.leases.matching import changes
 from hf_diloco.data.leases.state import DatasetState, DataState
+from hf_diloco.data.overlap.sample import Part
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
@@ -53,7 +54,7 @@ class Distribution:
         self._bad_data = BadData(run_spec, links, tape, directory)
         self._has_warned_of_early_pass = False
         self._declares_same_data: dict[int, bool] = {}  # by learner
-        self._has_unchecked_partition: dict[int, bool] = {}  # likewise
+        self._unchecked_partitions: dict[int, int] = {}  # likewise
 
     @property
     def state(self) -> DataState:
@@ -143,7 +144,9 @@ class Distribution:
         ledger has what the model contains, which after a rollback, a restore or a branch is less than the checkpoint.
         """
         self._declares_same_data[learner_id] = hello.declares_same_data
-        self._has_unchecked_partition[learner_id] = _is_partition_of_iterable(hello)
+        self._unchecked_partitions.pop(learner_id, None)
+        if hello.num_shards and _is_partition_of_iterable(hello):
+            self._unchecked_partitions[learner_id] = learner_id % hello.num_shards
         first = self._run_spec.hello.data
         if hello.data is None or first is None:
             return None
@@ -235,7 +238,7 @@ class Distribution:
         """
         if self._declares_same_data.get(learner_id):
             return []
-        if self._has_unchecked_partition.get(learner_id):
+        if learner_id in self._unchecked_partitions:
             return [who for who in training_others(learner_id, members) if who < learner_id]
         readers = self.state.readers
         reader = readers.get(learner_id)
@@ -244,6 +247,15 @@ class Distribution:
             return []
         sharing = (who for who in training_others(learner_id, members) if self.dataset_of(who) == reader.dataset)
         return [who for who in sharing if who < learner_id or not readers[who].has_failed_check]
+
+    def part_of(self, learner_id: int) -> Part | None:
+        """Return a learner's part of the data, unless its repeats prove nothing or its user has accepted them."""
+        if self._declares_same_data.get(learner_id):
+            return None
+        if learner_id in self._unchecked_partitions:
+            return Part(None, self._unchecked_partitions[learner_id])
+        reader = self.state.readers.get(learner_id)
+        return None if reader is None or reader.shards else Part(reader.dataset, learner_id)
 
     def dataset_of(self, learner_id: int) -> str:
         """Return the name of the dataset that a learner reads, or an empty string if its data is not distributed."""
@@ -271,7 +283,7 @@ class Distribution:
         """Forget the process of a learner that departed long ago."""
         self._ledger.retire(learner_id)
         self._declares_same_data.pop(learner_id, None)
-        self._has_unchecked_partition.pop(learner_id, None)
+        self._unchecked_partitions.pop(learner_id, None)
 
     def rejected(self, learner_id: int) -> None:
         """Exclude the steps of a rejected update from the run's progress."""

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.declaration import SAME_DATA
-from hf_diloco.data.overlap.estimate import Overlap, estimate_overlap
-from hf_diloco.data.overlap.sample import TrainedSample
+from hf_diloco.data.overlap.estimate import Overlap, do_parts_overlap, estimate_overlap
+from hf_diloco.data.overlap.sample import Part, TrainedSample
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
@@ -19,6 +19,7 @@ class OverlapCheck:
     """Keeps the run's sample of trained examples. It warns of unexplained overlap, and again whenever that doubles.
 
     Sites may have examples in common. A learner that was meant to get its own part of one dataset is stopped instead.
+    If none is stopped, because the overlap shows only when one of the two has ended, the run is incomplete.
 
     Args:
         links: The connections to the learners.
@@ -45,10 +46,12 @@ class OverlapCheck:
     def restore(self, sample: TrainedSample) -> None:
         """Continue with the sample of a checkpoint. The user has already been warned of the overlap in it."""
         self._sample = _copy(sample)
-        self.latest = estimate_overlap(sample, self._coverage())
+        self.latest = self._estimate()
         self._warned_share = self.latest.unexplained if self.latest else 0.0
 
-    def take(self, learner_id: int, report: ms.TrainedExamples, peers: Collection[int] = ()) -> None:
+    def take(
+        self, learner_id: int, report: ms.TrainedExamples, peers: Collection[int] = (), part: Part | None = None
+    ) -> None:
         """Add a learner's report to the sample, and stop the learner if it repeats the examples of ``peers``.
 
         Raises:
@@ -60,6 +63,9 @@ class OverlapCheck:
         self._num_unmeasured += sample.add(learner_id, report.digests, report.limit)
         others = [who for who in sample.verified if who != learner_id and who in sample.counts]
         sample.verified = [*others, learner_id] if report.is_verified else others
+        sample.parts = {who: one for who, one in sample.parts.items() if who != learner_id and who in sample.counts}
+        if part is not None:
+            sample.parts[learner_id] = part
         if self._num_unmeasured > _MEASURE_AFTER_SHARE * sample.num_entries:
             self.measure()
         if peers and self.latest is not None and learner_id in self.latest.learner_ids:
@@ -68,11 +74,18 @@ class OverlapCheck:
     def measure(self) -> None:
         """Update :attr:`latest`, and warn if needed."""
         self._num_unmeasured = 0
-        overlap = self.latest = estimate_overlap(self._sample, self._coverage())
+        overlap = self.latest = self._estimate()
         if overlap is not None and overlap.unexplained > 2 * self._warned_share:
             self._warned_share = overlap.unexplained
             self._tape.warn(overlap.warning(), overlap.learner_ids)
             self._links.send(list(overlap.learner_ids), ms.Notice(text=overlap.warning()))
+
+    def _estimate(self) -> Overlap | None:
+        coverage = self._coverage()
+        overlap = estimate_overlap(self._sample, coverage)
+        if overlap is None or not overlap.unexplained:
+            return overlap
+        return replace(overlap, has_missed_examples=do_parts_overlap(self._sample, coverage))
 
     def _stop_if_repeating(self, learner_id: int, peers: Collection[int]) -> None:
         counts = {who: counts for who, counts in self._sample.counts.items() if who == learner_id or who in peers}
@@ -93,4 +106,4 @@ class OverlapCheck:
 
 def _copy(sample: TrainedSample) -> TrainedSample:
     counts = {learner_id: dict(counts) for learner_id, counts in sample.counts.items()}
-    return replace(sample, counts=counts, verified=list(sample.verified))
+    return replace(sample, counts=counts, verified=list(sample.verified), parts=dict(sample.parts))

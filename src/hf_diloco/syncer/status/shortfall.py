@@ -76,7 +76,9 @@ def is_incomplete(status: Status) -> bool:
         return False
     # A script that stops early has chosen to leave out the rest.
     lacks_training = (_was_cut_short(status) or bool(left_out_lines(status))) and not status.stopped_early
-    return lacks_training or bool(status.outdated_tensors or status.missing_best) or _is_unrepaired(status)
+    has_missed_examples = status.overlap is not None and status.overlap.has_missed_examples
+    has_wrong_weights = bool(status.outdated_tensors or status.missing_best) or _is_unrepaired(status)
+    return lacks_training or has_missed_examples or has_wrong_weights
 
 
 def _is_unrepaired(status: Status) -> bool:
