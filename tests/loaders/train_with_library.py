@@ -69,7 +69,8 @@ def webdataset(directory, num_workers, write):
     def write_files():
         for index, file in enumerate(files):
             with wds.TarWriter(file) as writer:
-                for number in range(index, NUM_EXAMPLES, NUM_FILES):
+                # Each rank's part lasts for the whole run, even if its learner takes nearly all steps.
+                for number in range(index, 3 * NUM_EXAMPLES, NUM_FILES):
                     writer.write({"__key__": str(number), "number": str(number).encode()})
 
     write(write_files)
