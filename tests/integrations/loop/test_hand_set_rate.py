@@ -1,10 +1,16 @@
 """Tests which ways of setting the learning rate are taken to follow the run."""
 
+from types import SimpleNamespace
+
 import pytest
+from support.run_positions import position_at
 from test_attached_loop import NUM_EPOCHS, Script, accelerator  # noqa: F401
 from torch.optim.lr_scheduler import ExponentialLR
 
 import hf_diloco
+from hf_diloco.learner.optimizer.script_rate import ScriptRate
+from hf_diloco.protocol.length import Unit
+from hf_diloco.protocol.schedule import Schedule
 
 pytestmark = pytest.mark.fast
 
@@ -17,6 +23,15 @@ WARNS = {
     "scheduler that is overwritten by hand": True,
     "per epoch": True,
 }
+
+
+@pytest.mark.parametrize(("progress", "expected"), [(0.995, 199), (1.0, 200), (1.01, 200)])
+def test_recipe_step_ends_at_the_length_of_the_run(monkeypatch, progress, expected):
+    schedule = Schedule(progress=progress, recipe_steps=200)
+    learner = SimpleNamespace(schedule=schedule, script_rate=ScriptRate())
+    member = SimpleNamespace(learner=learner, position=position_at(schedule, unit=Unit.RECIPE_STEPS, length=200))
+    monkeypatch.setattr("hf_diloco.integrations.shared.recipe_step.current_membership", lambda: member)
+    assert hf_diloco.recipe_step(0) == expected
 
 
 @pytest.mark.parametrize("way", WARNS)
