@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 from test_distributed_data import batches, connection, learner, table
+from trainers import adapter
 from transformers import TrainerCallback, TrainerState
 
 from hf_diloco import DiLoCoCallback, last_checkpoint
@@ -55,6 +56,22 @@ def test_callbacks_see_each_step_of_the_recipe_once(lagging_run, length):
     assert saved_steps(trainer) == [15, 30, 40]
     *logs, summary = trainer.state.log_history
     assert {log["loss"] for log in logs} == {summary["train_loss"]} == {3}
+
+
+def test_error_in_an_empty_step_names_the_remedy(lagging_run):
+    class NeedsBatch(TrainerCallback):
+        def on_optimizer_step(self, *args, **kwargs):
+            self.losses = [1.0]
+
+        def on_step_end(self, *args, **kwargs):
+            self.losses.pop()
+
+    trainer = learner(lagging_run, 0, table(40), max_steps=40)
+    trainer.add_callback(NeedsBatch())
+    lagging_run.thread.start()
+    with pytest.raises(IndexError, match="use on_optimizer_step"):
+        trainer.train()
+    adapter(trainer).close()
 
 
 def test_request_in_an_empty_step_is_carried_out_after_the_step(lagging_run):

@@ -299,7 +299,13 @@ class TrainerAdapter:
             session.stale_copies.before_event("on_step_end", is_last=is_last)
             self._evaluations.before_callbacks(member)
         if first_count < state.global_step:
-            session.wanted_flags = _send_empty_steps(self.trainer, first_count, after=self._callback())
+            try:
+                session.wanted_flags = _send_empty_steps(self.trainer, first_count, after=self._callback())
+            except Exception as error:
+                error.add_note(
+                    "This was an empty step of hf-diloco. Code that needs a batch can use on_optimizer_step."
+                )
+                raise
 
     def _maybe_log_save_evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Log, evaluate and save for this step, and again for each epoch that the run has completed meanwhile."""
