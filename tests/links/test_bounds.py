@@ -380,6 +380,29 @@ def test_tls_relay_is_full_duplex(tmp_path: Path) -> None:
         assert not thread.is_alive()
 
 
+def test_tls_relay_forwards_what_precedes_a_broken_connection(tmp_path: Path) -> None:
+    (tmp_path / "certificate.pem").write_text(make_certificate())
+    pinned = read_token(write_token("x", (tmp_path / "certificate.pem").read_text())).fingerprint
+    client_out, listener_in = socket.socketpair()
+    listener_out, far = socket.socketpair()
+    has_shaken_hands = threading.Event()
+
+    def client() -> None:
+        with tls.secure(client_out, pinned, "here") as secured:
+            has_shaken_hands.wait(60)
+            secured.sendall(b"last words")
+
+    thread = threading.Thread(target=client)
+    thread.start()
+    secured = tls.server_context(tmp_path / "certificate.pem").wrap_socket(listener_in, server_side=True)
+    secured.sendall(b"unread")  # This makes the client's close a reset.
+    has_shaken_hands.set()
+    thread.join(60)
+    relay(secured, listener_out)
+    with far:
+        assert _receive_all(far, 100) == b"last words"
+
+
 def test_disconnect_has_a_readable_message() -> None:
     ended = RuntimeError("EOF: end of file (this error originated at tensorpipe/transport/uv/connection_impl.cc:132)")
     assert describe_disconnect(ended) == "the connection to the syncer ended"

@@ -68,9 +68,11 @@ class _Flow:
         while self._last < len(self._block):
             try:
                 size = self._source.recv_into(self._block[self._last :])
-            except OSError as error:
+            except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
                 self.source_wants = _wanted(error, select.POLLIN)
                 return
+            except OSError:  # A broken source has ended too. The block may hold its last bytes, which must not be lost.
+                size = 0
             self._source_ended = not size
             self._last += size
             if not size or not isinstance(self._source, ssl.SSLSocket):  # TLS returns 16 KiB at a time
