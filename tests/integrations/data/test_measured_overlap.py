@@ -139,11 +139,11 @@ class AtStep(TrainerCallback):
 
 @pytest.mark.filterwarnings("ignore:The data of learners")
 def test_learner_is_stopped_if_its_partition_of_a_one_shot_stream_overlaps(run, monkeypatch):
-    def partitioned(learner_id, callback):
+    def partitioned(learner_id, callback, **arguments):
         # Both learners find the same examples at the positions of their own partitions.
         rows = ({"input_ids": divmod(position // 2, 256)} for position in itertools.count())
         part = shard_dataset(Rows(rows), num_shards=2, plugin=connection(run, learner_id)["plugin"])
-        trainer = learner(run, learner_id, part, max_steps=80, per_device_train_batch_size=32)
+        trainer = learner(run, learner_id, part, max_steps=80, per_device_train_batch_size=32, **arguments)
         trainer.add_callback(callback)
         return trainer
 
@@ -162,7 +162,9 @@ def test_learner_is_stopped_if_its_partition_of_a_one_shot_stream_overlaps(run, 
 
     run, may_finish = run(), threading.Event()
     first = partitioned(0, AtStep(9, lambda: may_finish.wait(DEADLINE_SECONDS)))
-    stopped, declared = partitioned(1, AtStep(9, wait_for_refusal)), partitioned(1, AtStep(17, may_finish.set))
+    stopped = partitioned(1, AtStep(9, wait_for_refusal))
+    # How many unmerged steps the stopped process has saved depends on timing, and would decide about a warning.
+    declared = partitioned(1, AtStep(17, may_finish.set), output_dir=str(run.path / "declared"))
     run.train(first, SimpleNamespace(train=join_later))
     assert may_finish.is_set()
     assert run.syncer.status()["state"] == "finished"
