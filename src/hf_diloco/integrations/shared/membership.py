@@ -120,7 +120,6 @@ class Membership:
         self._resumed_at = script.resumed_at
         # The run had taken this many global steps since the script's checkpoint when the learner joined.
         self.num_missed_steps = 0
-        # The script has called `recipe_step`, so what it schedules follows the run.
         self.has_edited_final_model = False
         self._joined_at = time.monotonic()
         self._versions: object = None  # global fragment versions at the last has_new_merges() call
