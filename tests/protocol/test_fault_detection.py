@@ -56,8 +56,7 @@ class Rounds:
             self.undecided += filter(None, [self.detector.close(round_id)])
         return self
 
-    def restart(self, who, *, has_new_optimizer=True, dataset="", precision=""):
-        self.detector.join(who, precision)
+    def restart(self, who, *, has_new_optimizer=True, dataset=""):
         self.datasets[who] = dataset
         self.has_new_optimizer[who] = has_new_optimizer
         self.started_at[who] = self.step
@@ -159,25 +158,6 @@ def test_stalled_optimizers_are_no_standard_for_a_learner_that_refused_their_sum
 def test_first_reader_of_a_dataset_has_the_allowance_of_a_new_optimizer(dataset, factor, is_excluded):
     rounds = settled(2, "en").restart(2, has_new_optimizer=False, dataset=dataset).run(60, faulty(factor, 2))
     assert ((2, "exclude") in rounds.measures) == bool(rounds.actions) == is_excluded
-
-
-@pytest.mark.parametrize(("num_first", "num_later"), [(1, 1), (2, 1), (1, 2), (3, 3)])
-@pytest.mark.parametrize("factor", [1 / 25, 25])
-def test_updates_of_another_precision_are_no_outliers(num_first, num_later, factor):
-    rounds = Rounds(num_first)
-    for who in range(num_first, num_first + num_later):
-        rounds.restart(who, has_new_optimizer=False, precision="bfloat16")
-    rounds.run(80, lambda who, step: 1 if who < num_first else factor)
-    assert (rounds.measures, rounds.undecided) == ([], [])
-    assert all(rounds.num_merged(who, after=41) == 79 for who in rounds.merged_at)
-
-
-@pytest.mark.parametrize(("in_bf16", "factor"), [((0,), 6), ((1, 2), 6), ((1,), 1e6)])
-def test_faulty_learner_is_excluded_from_a_run_with_two_precisions(in_bf16, factor):
-    rounds = Rounds(4, warm_up=0)
-    for who in in_bf16:
-        rounds.restart(who, precision="bfloat16")
-    assert rounds.run(40).run(40, faulty(factor)).measures == EXCLUDED
 
 
 def test_newcomer_is_held_to_the_usual_loss_of_its_dataset():

@@ -304,7 +304,6 @@ class RunCoordinator:
         if self.view.phase is RunPhase.TRAINING and self.run_spec.extend(learner_id, hello):
             logger.info("[syncer · step %d] Extended the run to %d steps.", self.step, hello.total_steps)
             to_welcome += [one.learner_id for one in self.view.members.connected() if one.learner_id != learner_id]
-        self._updates.detector.join(learner_id, hello.precision)
         self._auxiliary.join(learner_id, hello)
         self.score_reports.join(learner_id, hello)
         run_key = self._run_key

@@ -27,7 +27,6 @@ from hf_diloco.integrations.trainer.saving.best_checkpoint import BestCheckpoint
 from hf_diloco.integrations.trainer.stage import EvaluationStage
 from hf_diloco.launcher.outcome import RunResult, caveats, cleanup_advice, progress_lines
 from hf_diloco.learner.leader import Leader
-from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.protocol.messages import BestModel
 from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.catalog.scores import Scores
@@ -605,10 +604,11 @@ def test_summary_repeats_a_difference_that_was_only_reported(run, monkeypatch):
     crash_both(run(), [])
     second = run()
     trainer = selecting(second, [])
-    monkeypatch.setattr(ModelParameters, "precision", "float16")
-    with pytest.warns(UserWarning, match="the dtype of the trained weights is float16"):
+    trainer.train_dataset = make_data(50)
+    monkeypatch.setenv("HF_DILOCO_OWN_DATA", "1")
+    with pytest.warns(UserWarning, match="The new one is read from its start"):
         second.train(trainer)
-    assert "the dtype of the trained weights is float16 instead of float32" in summary(second)
+    assert "The new one is read from its start" in summary(second)
     assert "Learner restarts: 1" in summary(second)
 
 

@@ -190,6 +190,13 @@ def test_other_base_model_in_a_run_from_a_checkpoint(run, tmp_path, loads_checkp
     finish(second, script(second, "right"))
 
 
+def test_weights_in_half_precision(run):
+    run = run()
+    crash(run, run.trainer(0))
+    assert_refused(run, run.trainer(0, model=make_model().bfloat16()), "bfloat16 instead of float32.*torch.float32")
+    finish(run, run.trainer(0, model=make_model().bfloat16().float()))
+
+
 def test_other_curve_with_another_batch(run):
     def script(batch_size, power):
         schedule = {"lr_scheduler_type": "polynomial", "lr_scheduler_kwargs": {"power": power}}

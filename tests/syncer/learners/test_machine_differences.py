@@ -144,15 +144,16 @@ def test_table_has_every_kind_of_difference():
 
 
 @pytest.mark.parametrize(("shared", "own"), [("float32", "bfloat16"), ("bfloat16", "float32")])
-def test_dtype_of_the_trained_weights_is_reported_although_the_configurations_agree(shared, own):
+def test_dtype_of_the_trained_weights_must_match_although_the_configurations_agree(shared, own):
     def holding(dtype):
         return machine(lambda model: model.to(getattr(torch, dtype)), lora=None, dtype="bfloat16")
 
     run = Run(holding(shared))
-    assert run.join(1, holding(own)) is None
-    [warning] = run.warnings
-    assert f"the dtype of the trained weights is {own} instead of {shared}" in warning
-    assert "On every learner, load the model with dtype=torch.float32" in warning
+    reason = run.join(1, holding(own))
+    assert f"the dtype of the trained weights is {own} instead of {shared}" in reason
+    assert "load the model with dtype=torch.float32" in reason
+    assert run.join(1, holding(shared)) is None
+    assert (run.join(2, holding(own), awaits_stage=True), run.warnings) == (None, [])
 
 
 @pytest.mark.parametrize(

@@ -72,11 +72,6 @@ class Hello(Message):
         return sum(math.prod(shape) for _, shape in self.shapes)
 
     @property
-    def precision(self) -> str:
-        """The dtype of its trained weights, or an empty string if that is unknown."""
-        return next((trait.value for trait in self.traits if trait.kind == "precision"), "")
-
-    @property
     def recipe_step(self) -> float:
         """The recipe's step in its checkpoint. The steps of training without a recipe count as those of the recipe."""
         return self.resumed_at if self.recipe_position is None else self.recipe_position.step

@@ -53,7 +53,7 @@ RESULTS: dict[Kind, Result] = {
     "library": Result.HARMLESS,
     "attention": Result.HARMLESS,
     "loading": Result.HARMLESS,  # The dtype, the path and the quantization matter only through the weights.
-    "precision": Result.REPORTED,  # The dtype of the trained weights, which FSDP2 and DeepSpeed may raise.
+    "precision": Result.NEW_STAGE,  # A learner with half-precision weights rounds the others' small updates away.
     "configuration": Result.NEW_STAGE,  # such as the RoPE settings
     "tokenizer": Result.NEW_STAGE,  # The chat template, or extra tokens.
     "dropout": Result.NEW_STAGE,  # of an adapter

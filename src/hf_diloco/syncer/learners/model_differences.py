@@ -16,8 +16,9 @@ from hf_diloco.syncer.learners.difference import Difference
 
 _REMEDIES: dict[TraitKind, str] = {
     "precision": (
-        "load the model with dtype=torch.float32, or convert an adapter with float(). Half precision rounds away small "
-        "updates, including those of the other learners"
+        "train the weights in one dtype, because half precision would round away the small updates of the others. For "
+        "float32, which FSDP2 and DeepSpeed may choose, load the model with dtype=torch.float32, or convert an adapter "
+        "with float(). If the run's dtype is not the one that you want, start a new run"
     ),
     "configuration": "load the same revision of the model with the same options",
     "tokenizer": "load the same tokenizer and chat template",

@@ -12,10 +12,6 @@ discards the learner's unmerged steps, whose data is trained again. A learner is
 
 Steps that are less than about 4 times too large go unnoticed, and so does a fault in half of the learners.
 
-The updates of a round are compared only between learners whose weights have the same precision. At a low learning rate,
-bf16 rounds away most of a learner's steps, and adds the rounding error of each merge to its next update. A healthy
-update can thus be many times smaller or larger than in fp32. Losses are compared between all learners.
-
 A process that starts mid-run and says that its optimizer is new is allowed more at first. Adam's memory of the large
 gradients at the start of a run shortens the other learners' steps. An optimizer that has this memory neither from a
 checkpoint nor from the run's summary can take steps that are several times as large. The same holds for the first
@@ -25,7 +21,7 @@ readers of a new dataset, whose summary describes other data.
 import math
 import statistics
 import sys
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
@@ -269,14 +265,6 @@ class _Losses:
             self._noise = max(spread, _MIN_NOISE * abs(self.usual), sys.float_info.epsilon)
 
 
-@dataclass(eq=False)
-class _Group:
-    """What is usual for the learners whose weights have one precision."""
-
-    levels: dict[int, _Size] = field(default_factory=dict)  # by fragment, the usual size in its last round
-    standards: dict[int, _Standard] = field(default_factory=dict)  # by fragment, for the learners on probation
-
-
 @dataclass
 class _Record:
     """The evidence against one learner process."""
@@ -284,7 +272,6 @@ class _Record:
     incarnation: str
     started_mid_run: bool
     dataset: str
-    group: _Group
     is_first_reader: bool = True  # When it started, no learner had a usual loss on its dataset.
     losses: _Losses = field(default_factory=_Losses)
     seen_in: int = 0  # the number of closed rounds at its last update
@@ -334,8 +321,8 @@ class FaultDetector:
         self._sync_every = sync_every
         self._records: dict[int, _Record] = {}
         self._open: dict[RoundId, dict[int, _Sample]] = {}
-        self._precisions: dict[int, str] = {}  # by learner
-        self._groups: dict[str, _Group] = defaultdict(_Group)  # by precision
+        self._levels: dict[int, _Size] = {}  # by fragment, the usual size in its last round
+        self._standards: dict[int, _Standard] = {}  # by fragment, for the learners on probation
         self._peaks: list[list[float]] = [[] for _ in range(num_fragments)]  # its two largest usual norms per step
         self._healthy: set[int] = set()  # the learners of the last round against which nothing is known
         self._allowance = _Allowance(_ALLOWANCE_INTERVALS * num_fragments)
@@ -352,14 +339,9 @@ class FaultDetector:
             for index, given in enumerate(norms[: len(self._peaks)]):
                 self._add_peaks(index, given)
 
-    def join(self, learner_id: int, precision: str) -> None:
-        """Record the dtype of the trained weights of a learner that has connected."""
-        self._precisions[learner_id] = precision
-
     def forget(self, learner_id: int) -> None:
         """Drop the evidence about a learner that has left."""
         self._records.pop(learner_id, None)
-        self._precisions.pop(learner_id, None)
         self._healthy.discard(learner_id)
 
     def is_on_probation(self, learner_id: int) -> bool:
@@ -421,12 +403,10 @@ class FaultDetector:
         """Return the record of the process that sent an update, which begins with its first one."""
         incarnation = update.update_id.partition("/")[0]
         record = self._records.get(learner_id)
-        group = self._groups[self._precisions.get(learner_id, "")]
         if record is not None and record.incarnation == incarnation:
-            record.group = group  # A process that continues a checkpoint keeps its incarnation, even in another dtype.
             return record
         num_missed_steps = update.anchor.outer_step - _first_step(update)
-        record = _Record(incarnation, started_mid_run=num_missed_steps > _WARM_UP_STEPS, dataset=dataset, group=group)
+        record = _Record(incarnation, started_mid_run=num_missed_steps > _WARM_UP_STEPS, dataset=dataset)
         readers = [one for one in self._active() if one.dataset == dataset and one.losses.usual is not None]
         if dataset and readers:
             record.is_first_reader = False
@@ -436,7 +416,7 @@ class FaultDetector:
 
     def _above_last_round(self, sample: _Sample) -> str:
         """Return the evidence if a learner on probation has sent an outlier, or an empty string."""
-        standard = sample.record.group.standards.get(sample.update.fragment_index)
+        standard = self._standards.get(sample.update.fragment_index)
         if standard is None or standard.witness_ids == {sample.learner_id}:
             return ""
         return standard.evidence_against(sample) if self.is_on_probation(sample.learner_id) else ""
@@ -469,31 +449,23 @@ class FaultDetector:
         samples = [one for one in received if one.first_step >= (one.record.reset_at or 0)]
         if not samples:
             return None
-        undecided = None
-        for group in self._groups.values():
-            if alike := [one for one in samples if one.record.group is group]:
-                undecided = self._compare_group(index, alike) or undecided
-        self._compare_losses(samples)
-        self._healthy = {one.learner_id for one in samples if not (one.record.num_strikes or one.record.num_resets)}
-        self._num_undecided = self._num_undecided + 1 if undecided else 0
-        return undecided if self._num_undecided == _UNDECIDED_ROUNDS else None
-
-    def _compare_group(self, index: int, samples: list[_Sample]) -> tuple[int, int] | None:
-        """Compare the norms of one group's updates. Return two learners that disagree, if neither can be blamed."""
         min_first_step = min(_WARM_UP_STEPS, max(one.first_step for one in samples) // 2)
         witnesses = [one for one in samples if one.first_step >= min_first_step]
         undecided = None
         if len(witnesses) == 2:
             witnesses, undecided = self._compare_pair(index, witnesses)
         self._compare_norms(index, samples, witnesses, keeps_level=undecided is not None)
-        return undecided
+        self._compare_losses(samples)
+        self._healthy = {one.learner_id for one in samples if not (one.record.num_strikes or one.record.num_resets)}
+        self._num_undecided = self._num_undecided + 1 if undecided else 0
+        return undecided if self._num_undecided == _UNDECIDED_ROUNDS else None
 
     def _compare_pair(self, index: int, pair: list[_Sample]) -> tuple[list[_Sample], tuple[int, int] | None]:
         """Break a tie with the history and the losses. Return the trusted updates, and the learners if undecided."""
         low, high = sorted(pair, key=lambda one: one.size.per_root)
         if high.size.ratio(low.size) <= high.outlier_ratio:
             return pair, None
-        before = low.record.group.levels.get(index)
+        before = self._levels.get(index)
         has_grown = before and before.ratio(low.size) <= _OUTLIER_RATIO < high.size.ratio(before)
         low_loss, high_loss = low.record.losses.latest, high.record.losses.latest
         is_worse = low_loss is not None and high_loss is not None and high_loss > _plus(low_loss, _LOSS_MARGIN)
@@ -505,11 +477,10 @@ class FaultDetector:
     def _compare_norms(
         self, index: int, samples: list[_Sample], witnesses: list[_Sample], *, keeps_level: bool
     ) -> None:
-        levels = samples[0].record.group.levels
         level = _median([one.size for one in witnesses])
         # The previous level covers a falling learning rate. The other fragments cover parameters that only one
         # learner's data trains, such as rare embeddings or experts.
-        sizes = [level, levels.get(index, level), _median([level, *levels.values()])]
+        sizes = [level, self._levels.get(index, level), _median([level, *self._levels.values()])]
         max_steps = _CATCH_UP_FACTOR * max(self._sync_every, statistics.median_low(one.update.steps for one in samples))
         standard = _Standard(sizes, {one.learner_id for one in witnesses}, max_steps)
         first = witnesses[0]
@@ -518,7 +489,7 @@ class FaultDetector:
         if len(witnesses) > 1 or not self._above_peak(first) or (was_just_reset and self._is_alone(first.record)):
             self._add_peaks(index, [statistics.median_high(map(self._norm_per_step, witnesses))])
             if not keeps_level:
-                levels[index] = level
+                self._levels[index] = level
             self._renew_standard(index, standard, witnesses)
         for sample in samples:
             record = sample.record
@@ -538,12 +509,11 @@ class FaultDetector:
 
     def _renew_standard(self, index: int, standard: _Standard, witnesses: list[_Sample]) -> None:
         """Keep a round's standard for the next one. Learners that warm up can only raise it, and must agree on that."""
-        standards = witnesses[0].record.group.standards
-        before = standards.get(index)
+        before = self._standards.get(index)
         have_grown = before and all(one.size.ratio(*before.sizes) > 1 for one in witnesses)
-        is_agreed = len(witnesses) > 1 or self._is_alone_in_group(witnesses[0].record)
+        is_agreed = len(witnesses) > 1 or self._is_alone(witnesses[0].record)
         if (have_grown and is_agreed) or all(one.first_step >= _WARM_UP_STEPS for one in witnesses):
-            standards[index] = standard
+            self._standards[index] = standard
 
     def _compare_losses(self, samples: list[_Sample]) -> None:
         active = [(one.losses.latest, one.losses.usual) for one in self._active() if one.losses.latest is not None]
@@ -577,9 +547,6 @@ class FaultDetector:
     def _is_alone(self, record: _Record) -> bool:
         return all(other is record for other in self._active())
 
-    def _is_alone_in_group(self, record: _Record) -> bool:
-        return all(other is record for other in self._active() if other.group is record.group)
-
     def _norm_per_step(self, sample: _Sample) -> float:
         # A short update moves further per step than a whole interval does, but cannot do more harm.
         return sample.norm / max(sample.update.steps, self._sync_every)
@@ -593,6 +560,6 @@ class FaultDetector:
         if len(self._peaks[index]) < 2:
             return ""
         ratio = self._norm_per_step(sample) / max(peaks[-1] for peaks in self._peaks if peaks)
-        if ratio <= _PEAK_RATIO or (ratio <= _PEAK_RATIO_ALONE and self._is_alone_in_group(sample.record)):
+        if ratio <= _PEAK_RATIO or (ratio <= _PEAK_RATIO_ALONE and self._is_alone(sample.record)):
             return ""
         return f"its update of fragment {index} is at least {ratio:.3g} times the usual size"
