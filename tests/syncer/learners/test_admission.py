@@ -150,12 +150,30 @@ def test_warm_up_that_follows_from_the_number_of_steps_is_accepted(rule):
         assert (admission.rejection_reason, admission.warnings) == (None, ())
 
 
-def test_warm_up_is_only_reported_if_the_run_has_not_stored_the_steps_of_its_script():
+@pytest.mark.parametrize(
+    ("second", "says"),
+    [
+        (hello(1000, 2), None),
+        (hello(500, 2), None),
+        (hello(500, 2, warmup=50), None),
+        (hello(30, 2, warmup=0), "warm-up is 0 steps, but the run's is 100 steps"),
+    ],
+)
+def test_warm_up_is_compared_if_the_run_has_not_stored_the_steps_of_its_script(second, says):
     first = hello(1000, 2)
-    first = replace(first, training=first.training._replace(num_steps=0, scheduled_steps=0))
-    admission = check(first, hello(30, 2, warmup=0))
-    assert admission.rejection_reason is None
-    assert "warm-up is 0 steps, but the run's is 100 steps" in admission.warnings[0]
+    first = replace(first, training=first.training._replace(num_steps=0, scheduled_steps=0, options=None))
+    admission = check(first, second)
+    assert admission.warnings == ()
+    assert admission.rejection_reason is None if says is None else says in admission.rejection_reason
+    assert check(first, second, awaits_stage=True).rejection_reason is None
+
+
+@pytest.mark.parametrize(("steps", "is_admitted"), [(200, False), (1000, True)])
+def test_curve_must_be_equal_if_the_run_has_not_stored_its_options(steps, is_admitted):
+    first = hello(1000, 2, schedule="inverse_sqrt")
+    first = replace(first, training=first.training._replace(num_steps=0, scheduled_steps=0, options=None))
+    reason = check(first, hello(steps, 2, schedule="inverse_sqrt")).rejection_reason
+    assert reason is None if is_admitted else "the batch size of its first learner" in reason
 
 
 @pytest.mark.parametrize(

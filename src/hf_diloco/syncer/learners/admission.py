@@ -66,7 +66,6 @@ RESULTS: dict[Kind, Result] = {
     "pre-trained weights": Result.REFUSED,
     # The optimizer
     "restored rate": Result.REPORTED,  # A checkpoint has set the rate or the weight decay, and a factor corrects it.
-    "schedule of unknown length": Result.REPORTED,  # Its number of steps may explain why its warm-up or curve differs.
     "schedule": Result.NEW_STAGE,
     "rate": Result.REFUSED,  # or the weight decay. Checkpoints restore both, so a stage cannot change them.
     "optimizer": Result.REFUSED,
@@ -114,8 +113,7 @@ def check_learner(run: JoinedRun, learner_id: int, hello: Hello) -> Admission:
     found: dict[Result, list[str]] = {result: [] for result in Result}
     for difference in _differences(run, learner_id, hello, declaration.rejection_reason):
         result = RESULTS[difference.kind]
-        is_stage_setting = result is Result.NEW_STAGE or difference.kind == "schedule of unknown length"
-        if begins_stage and is_stage_setting:
+        if begins_stage and result is Result.NEW_STAGE:
             logger.info("[syncer] Learner %d begins a stage with another %s.", learner_id, difference.kind)
         else:
             found[result].append(difference.text)

@@ -5,7 +5,7 @@ from typing import Literal, NamedTuple
 from hf_diloco.protocol.traits import TraitKind
 
 ModelKind = Literal["layout", "frozen weights", "pre-trained weights", "renamed"]
-TrainingKind = Literal["optimizer", "rate", "restored rate", "schedule", "schedule of unknown length"]
+TrainingKind = Literal["optimizer", "rate", "restored rate", "schedule"]
 DataKind = Literal["positions", "dataset", "declared dataset", "undivided data", "partition"]
 Kind = Literal["version", "length"] | TraitKind | ModelKind | TrainingKind | DataKind
 

@@ -89,7 +89,6 @@ def _restored(name: str, own: tuple[float, ...], shared: tuple[float, ...], fact
 def _shape_differences(own: TrainingSpec, shared: TrainingSpec) -> Iterator[Difference]:
     """Compare two schedules of the same kind by their values, which their options change."""
     has_same_length, length_ratio = own.num_steps == shared.num_steps, _length_ratio(own, shared)
-    is_run_length_unknown = not shared.num_steps
     phases = {}
     if not _has_same_warmup(own, shared):
         phases["warm-up"] = own.warmup_steps, shared.warmup_steps
@@ -97,10 +96,8 @@ def _shape_differences(own: TrainingSpec, shared: TrainingSpec) -> Iterator[Diff
         phases["final decay"] = own.decay_steps, shared.decay_steps
     for name, (own_steps, shared_steps) in phases.items():
         clause = _clause(name, f"{own_steps} steps", f"{shared_steps} steps")
-        if has_same_length or length_ratio is None:
-            yield _other_shape(clause, is_certain=has_same_length or not is_run_length_unknown)
-        elif not _follows_length(own_steps, shared_steps, length_ratio):
-            yield _other_shape(clause, is_certain=True)
+        if has_same_length or length_ratio is None or not _follows_length(own_steps, shared_steps, length_ratio):
+            yield _other_shape(clause)
     yield from _curve_differences(own, shared)
 
 
@@ -113,9 +110,11 @@ def _curve_differences(own: TrainingSpec, shared: TrainingSpec) -> Iterator[Diff
         return
     own_values, shared_values = (", ".join(f"{value:.0%}" for value in spec.curve) for spec in (own, shared))
     clause = _clause("learning rate schedule", f"{own_values} of the peak", shared_values)
-    has_same_length = own.num_steps == shared.num_steps
-    if has_same_length or shared.options is None:
-        yield _other_shape(clause, is_certain=has_same_length)
+    if own.num_steps == shared.num_steps:
+        yield _other_shape(clause)
+        return
+    if shared.options is None:
+        yield Difference("schedule", f"{clause} Use the run's, with the batch size of its first learner.")
         return
     yield from _option_differences(own, shared)
     own_span, shared_span = own.scheduled_steps / own.num_steps, shared.scheduled_steps / shared.num_steps
@@ -133,7 +132,7 @@ def _option_differences(own: TrainingSpec, shared: TrainingSpec) -> Iterator[Dif
     for name, value in own.options or ():
         if shared_options.get(name, value) != value:
             clause = _clause(f"learning rate schedule's {name}", value, shared_options[name])
-            yield _other_shape(clause, is_certain=True)
+            yield _other_shape(clause)
 
 
 def _length_ratio(own: TrainingSpec, shared: TrainingSpec) -> float | None:
@@ -143,11 +142,8 @@ def _length_ratio(own: TrainingSpec, shared: TrainingSpec) -> float | None:
     return own.num_steps / shared.num_steps if own.num_steps and shared.num_steps else None
 
 
-def _other_shape(clause: str, *, is_certain: bool) -> Difference:
-    if is_certain:
-        return Difference("schedule", f"{clause} Use the run's.")
-    remedy = "It keeps its own. Unless its number of steps explains that, restart it with the run's."
-    return Difference("schedule of unknown length", f"{clause} {remedy}")
+def _other_shape(clause: str) -> Difference:
+    return Difference("schedule", f"{clause} Use the run's.")
 
 
 def _follows_length(own_steps: int, shared_steps: int, length_ratio: float) -> bool:
