@@ -135,7 +135,7 @@ def test_killed_run_exports_the_merges_in_its_journal(hf_diloco, tmp_path, relea
     assert hf_diloco("status", run.path)[0] == 0
     assert hf_diloco("report", run.path, "--out", tmp_path / "report.html")[0] == 0
     code, out, error = hf_diloco("export", run.path, tmp_path / "exported")
-    assert (code, "lacks the last" in error) == (0, release == WITHOUT_JOURNAL)
+    assert (code, "lacks the last" in error) == ((1, True) if release == WITHOUT_JOURNAL else (0, False))
     assert f"at step {saved.facts.outer_step if release == WITHOUT_JOURNAL else merges[-1].version.outer_step} " in out
     assert checksum_of_weights(tmp_path / "exported") == EXPORTS[f"{release}/{kind}"]
     assert contents(run.path) == original

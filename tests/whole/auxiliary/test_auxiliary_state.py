@@ -1,5 +1,6 @@
 """Tests that a run has the current buffers and frozen parameters at every moment, and that `export` has its merges."""
 
+import contextlib
 import copy
 import threading
 from functools import partial
@@ -17,6 +18,7 @@ from torch import nn
 from hf_diloco.algorithm.codec import digest
 from hf_diloco.cli.commands.export import export
 from hf_diloco.core import auxiliary
+from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.storage.tape import read_tape
@@ -264,7 +266,10 @@ def test_export_after_a_crash_has_all_readable_merges(tmp_path, monkeypatch, cap
 
     def check_export(num_merges):
         before = {path: path.stat().st_mtime_ns for path in run.rglob("*")}
-        values = exported(run, tmp_path / "out")
+        lack = f"lacks the last {len(merges) - num_merges} merges"
+        with pytest.raises(DiLoCoError, match=lack) if num_merges < len(merges) else contextlib.nullcontext():
+            export(run, tmp_path / "out", force=True)
+        values = load_file(tmp_path / "out" / "model.safetensors")
         assert {path: path.stat().st_mtime_ns for path in run.rglob("*")} == before
         assert not list(tmp_path.glob(".out*"))
         expected = dict(enumerate(world.tape("values")[0]["digests"]))
@@ -272,9 +277,8 @@ def test_export_after_a_crash_has_all_readable_merges(tmp_path, monkeypatch, cap
         for fragment in layout.fragments:
             parts = [values[piece.name][piece.first_row : piece.last_row].flatten() for piece in fragment.slices]
             assert digest(torch.cat(parts)) == expected[fragment.index]
-        out, err = capsys.readouterr()
+        out = capsys.readouterr().out
         assert f"at step {max((merge['version'][1] for merge in merges[:num_merges]), default=0)} " in out
-        assert (f"lacks the last {len(merges) - num_merges} merges" in err) == (num_merges < len(merges))
 
     indices = [merge["fragment_index"] for merge in merges]
     if syncer_shards > 1:

@@ -24,7 +24,10 @@ def export(
     force: Annotated[bool, typer.Option("--force", help="Replace an earlier export in OUT.")] = False,
     weights: Weights = None,
 ) -> None:
-    """Export the global model of a run in fp32, ready for `from_pretrained`. A PEFT run exports its adapter."""
+    """Export the global model of a run in fp32, ready for `from_pretrained`. A PEFT run exports its adapter.
+
+    If the newest merges cannot be read, the command writes the model from before them, and fails.
+    """
     if weights is not None and checkpoint is None:
         raise ConfigError("--weights requires --checkpoint.")
     directory = RunDirectory(run_dir, create=False)
@@ -48,15 +51,17 @@ def export(
             "learner has joined."
         )
     if checkpoint is None:
-        outer_step, notices = export_newest(directory, found, out)
+        outer_step, notice, lack = export_newest(directory, found, out)
         step = found.facts.scale.step(outer_step)
     else:
         notice = export_checkpoint(found, out)
         add_selection(out, directory.load_status(), checkpoint, weights)
-        step, notices = checkpoint, [notice] if notice else []
-    for notice in notices:
+        step, lack = checkpoint, None
+    if notice:
         typer.echo(f"Warning: {notice}", err=True)
     typer.echo(f"Exported the model at step {step} to {out}")
+    if lack:
+        raise DiLoCoError(f"{lack} The export holds the earlier merges. To ask for a checkpoint, pass --checkpoint.")
 
 
 def _check_replaceable(directory: RunDirectory, out: Path, force: bool) -> None:

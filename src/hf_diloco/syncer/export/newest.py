@@ -33,10 +33,17 @@ _NUM_RETRIES = 3
 
 
 class Exported(NamedTuple):
-    """The step of an exported model, and what its user should know."""
+    """An exported model.
+
+    Attributes:
+        outer_step: Its global step.
+        notice: What its user should know about loading it.
+        lack: Why it is older than the run's newest merge, if it is.
+    """
 
     outer_step: int
-    warnings: list[str]
+    notice: str | None
+    lack: str | None
 
 
 @dataclass(frozen=True)
@@ -45,7 +52,7 @@ class _MergedRun(SavedRun):
 
     fragments: Sequence[Tensor]
     latest_auxiliary: dict[str, Tensor]
-    warning: str | None = None
+    lack: str | None = None
     merges: Sequence[events.Round] = ()
 
     @property
@@ -73,12 +80,12 @@ def export_newest(directory: RunDirectory, latest: SavedRun, out: Path) -> Expor
     scratch = out.with_name(f".{out.name}.fragments.{os.getpid()}")
     try:
         merged = _merge_latest(directory, latest, scratch)
-        warnings = [merged.warning, export_checkpoint(merged, out)]
+        notice = export_checkpoint(merged, out)
     except (OSError, SafetensorError) as error:
         raise DiLoCoError(f"The model could not be written to {out}: {error}") from error
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
-    return Exported(merged.facts.outer_step, [warning for warning in warnings if warning])
+    return Exported(merged.facts.outer_step, notice, merged.lack)
 
 
 def _merge_latest(directory: RunDirectory, saved: SavedRun, scratch: Path) -> _MergedRun:
@@ -87,7 +94,7 @@ def _merge_latest(directory: RunDirectory, saved: SavedRun, scratch: Path) -> _M
         merged = None
         with contextlib.suppress(DiLoCoError):
             merged = _merge(directory, saved, scratch)
-            if merged.warning is None:
+            if merged.lack is None:
                 return merged
         latest = latest_run(directory)
         if latest is None or latest.facts.tape_bytes == saved.facts.tape_bytes:
@@ -103,8 +110,8 @@ def _merge(directory: RunDirectory, saved: SavedRun, scratch: Path) -> _MergedRu
     try:
         history = saved.history(directory.tape)
     except DiLoCoError as error:
-        lack = f"The model lacks any merges after its checkpoint. {error}"
-        return _MergedRun(saved.checkpoint, saved.run_spec, saved.facts, stored, auxiliary, lack)
+        reason = f"The model lacks any merges after its checkpoint. {error}"
+        return _MergedRun(saved.checkpoint, saved.run_spec, saved.facts, stored, auxiliary, reason)
 
     # All fragments stop at the first unreadable merge, because fragments of very different ages make a poor model.
     merges = history.merges
@@ -114,16 +121,16 @@ def _merge(directory: RunDirectory, saved: SavedRun, scratch: Path) -> _MergedRu
         fragments, num_readable = _apply(directory, saved, stored, merges, scratch)
     facts = with_merges(saved, history, directory.tape, merges).facts if merges else saved.facts
     facts = replace(facts, scores=history.scores)
-    states, warning = history.states, None
+    states, lack = history.states, None
     if lost := history.merges[num_readable:]:
         states = [state for state in states if state.outer_step <= facts.outer_step]
         journal = _journal_of(directory, saved, lost[0].fragment_index)
-        warning = f"The model lacks the last {len(lost):,} merges, because an entry in {journal} is missing or damaged."
+        lack = f"The model lacks the last {len(lost):,} merges, because an entry in {journal} is missing or damaged."
         if journal != directory.journal:
-            warning += " If that syncer shard has its directory elsewhere, copy its journal there."
+            lack += " If that syncer shard has its directory elsewhere, copy its journal there."
     for values, _ in read_auxiliary(directory.journal, states):
         auxiliary.update(of_model(values))
-    return _MergedRun(saved.checkpoint, saved.run_spec, facts, fragments, auxiliary, warning, merges)
+    return _MergedRun(saved.checkpoint, saved.run_spec, facts, fragments, auxiliary, lack, merges)
 
 
 def _apply(
