@@ -142,6 +142,7 @@ class Round(Event, kw_only=True, tag="round"):
     damping: Damping | None = None
     update_size: float | None = None  # relative to the fragment; see algorithm/rules/default.py
     damping_obstacle: DampingObstacle | None = None  # why it was not damped, although the updates were large
+    repaired_at: int = 0  # see protocol/syncer/merging/rivals.py
 
 
 class Applied(Event, kw_only=True, tag="applied"):

@@ -112,6 +112,7 @@ class Facts:
     scores: Scores = field(default_factory=Scores)
     written_for: tuple[WeightsId, ...] = ()  # The checkpoint was written for the evaluations of these weights.
     rate_factor: float = 1.0  # of the latest merge; see protocol/syncer/damping/damper.py
+    repaired_at: int = 0  # see protocol/syncer/merging/rivals.py
     is_from_scratch: bool = False  # The run is known to have begun with untrained weights.
     damping: DampingTotals = field(default_factory=DampingTotals)
     scale: StepScale = field(default_factory=StepScale)

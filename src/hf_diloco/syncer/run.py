@@ -730,6 +730,7 @@ class RunCoordinator:
             missed_stop=self.shared_progress.missed_stop(),
             rate_limit=self.shared_progress.rate_limit.value,
             rate_factor=self.view.merged_rate_factor,
+            repaired_at=self.view.repaired_at,
             is_from_scratch=self.view.is_from_scratch,
             has_stopped_early=self.has_stopped_early,
             recent_losses=self.health.spikes.detector.snapshot(newest),

@@ -12,7 +12,9 @@ from hf_diloco.errors import DiLoCoWarning, SyncerUnreachableError, UndeliveredW
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.protocol.saved_work import SavedFragment, SavedWork, SentWork, Work
+from hf_diloco.protocol.syncer.merging import rivals
 from hf_diloco.storage.stop_request import StopRequest
+from hf_diloco.syncer.status.shortfall import is_incomplete
 
 pytestmark = pytest.mark.fast
 
@@ -98,6 +100,25 @@ def test_checkpoint_is_merged_once_however_often_it_is_resumed(world, checkpoint
     world.join()
     torch.testing.assert_close(parameters(world.models[0]), parameters(model))
     assert tokens(world) == (STEPS * TOKENS, 0)
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+@pytest.mark.parametrize("num_repair_steps", [0, 2 * STEPS])
+def test_restarted_syncer_remembers_an_unrepaired_average(world, checkpoint, monkeypatch, is_killed, num_repair_steps):
+    monkeypatch.setattr(rivals, "num_repair_steps", lambda *_: num_repair_steps)
+    model, record = checkpoint
+    learner = join(world, copy.deepcopy(model), record)
+    assert learner.drain("preempted", 60)
+    learner.close()
+    if is_killed:
+        world.kill_syncer()
+    else:
+        world.syncer.stop()
+        world.join()
+    world.restart_syncer()
+    assert join(world, copy.deepcopy(model), record).finish()
+    world.join()
+    assert is_incomplete(world.directory.load_status()) == bool(num_repair_steps)
 
 
 def test_steps_are_reported_as_lost_if_the_script_does_not_load_their_weights(world, checkpoint):

@@ -139,7 +139,8 @@ class Rounds:
         self.possible_end = PossibleEnd(self.members, num_epochs)
         self._waits = Waits(config, self.members, self._ending, self.workload, self.deliveries, self.possible_end)
         self.hangs = self._standings.hangs
-        self.rivals = Rivals(self.current, self.shares, self.members, self.workload)
+        repaired_at = recovered.repaired_at if recovered else 0
+        self.rivals = Rivals(self.current, self.shares, self.members, self.workload, repaired_at)
         self.has_values = recovered is not None
         if recovered:
             self._roster.recover(recovered, now)
@@ -518,7 +519,7 @@ class Rounds:
         )
         obstacle = None if damping else self.damper.obstacle
         merge = self.rivals.adjusted(action, updates, self._num_steps_left)
-        return replace(merge, damping=damping, damping_obstacle=obstacle)
+        return replace(merge, damping=damping, damping_obstacle=obstacle, repaired_at=self.rivals.repaired_at)
 
     def _conclude(self, now: float) -> None:
         """Round the fragments on which a learner lags, and then save the model."""

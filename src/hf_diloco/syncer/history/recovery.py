@@ -60,6 +60,7 @@ def recover(
         replaced_learners=history.replaced_learners,
         started=history.started,
         ended=history.ended,
+        repaired_at=max([saved.facts.repaired_at, *(merge.repaired_at for merge in merges)]),
     )
     fragments = [
         events.RecoveredFragment(

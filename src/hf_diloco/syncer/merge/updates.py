@@ -59,6 +59,7 @@ def round_event(
         damping=action.damping,
         damping_obstacle=action.damping_obstacle,
         update_size=report.update_size,
+        repaired_at=action.repaired_at,
     )
 
 

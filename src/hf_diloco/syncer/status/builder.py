@@ -133,6 +133,7 @@ def stored_status(saved: SavedRun, history: History, catalog: Catalog, now: floa
         status.coverage = saved.facts.coverage
         status.num_missing_sites = _num_missing_sites(status, saved.run_spec, saved.facts.data)
         status.stopped_early = saved.facts.has_stopped_early
+        status.num_repair_steps = max(saved.facts.repaired_at - step, 0)
     status.outer_step = min(step, status.total_steps or step)
     if saved.run_spec.length.unit is Unit.RECIPE_STEPS:
         status.recipe_steps = status.recipe_total_steps = int(saved.run_spec.length.amount)

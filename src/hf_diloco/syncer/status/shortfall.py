@@ -82,11 +82,11 @@ def is_incomplete(status: Status) -> bool:
 
 
 def _is_unrepaired(status: Status) -> bool:
-    """Return whether a run has ended well before it was expected to, and its result is an average that is too recent.
+    """Return whether a run has ended before it was expected to, and its result is an average that is too recent.
 
     The run only averages models if it expects enough steps to repair that, but this number is an estimate.
     """
-    return status.num_repair_steps > LENGTH_TOLERANCE * status.outer_step and not selected_score(status)
+    return status.num_repair_steps > 0 and not selected_score(status)
 
 
 def wrong_model_lines(status: Status, commands: RunCommands) -> list[str]:
@@ -99,10 +99,10 @@ def wrong_model_lines(status: Status, commands: RunCommands) -> list[str]:
             f"checkpoint. To upload it from there, {instruction}."
         )
     if _is_unrepaired(status):
+        percent = math.ceil(100 * status.num_repair_steps / status.outer_step)
         lines.append(
             "The run has ended too soon after averaging models that were long apart. To repair the model, train about "
-            f"{status.num_repair_steps / status.outer_step:.0%} longer: raise the length unless the run ended early, "
-            f"and then {instruction}."
+            f"{percent}% longer: raise the length unless the run ended early, and then {instruction}."
         )
     return lines
 

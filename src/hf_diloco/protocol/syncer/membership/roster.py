@@ -22,6 +22,7 @@ class Recovered:
     started: bool  # training had started
     ended: bool = False  # the run had finished, so nothing is left to merge
     replaced_learners: Collection[int] = ()  # see `Member.has_successor`
+    repaired_at: int = 0  # see `Rivals`
 
 
 @dataclass(frozen=True)

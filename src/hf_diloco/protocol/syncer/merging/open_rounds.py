@@ -91,6 +91,7 @@ class MergeRound:
     rebase: Rebase | None = None
     damping: Damping | None = None
     damping_obstacle: DampingObstacle | None = None  # why it is not damped, if it should be
+    repaired_at: int = 0  # see `Rivals`
 
 
 @dataclass(frozen=True)

@@ -37,13 +37,15 @@ class _Return(NamedTuple):
 class Rivals:
     """Decides on the updates of diverged learners."""
 
-    def __init__(self, current: Sequence[Version], shares: WorkShares, members: Members, workload: Workload) -> None:
+    def __init__(
+        self, current: Sequence[Version], shares: WorkShares, members: Members, workload: Workload, repaired_at: int
+    ) -> None:
         self._current = current
         self._shares = shares
         self._members = members
         self._workload = workload
         self._returns: dict[int, _Return] = {}  # the latest of each learner
-        self.repaired_at = 0  # the outer step from which all averages so far are as good as one model
+        self.repaired_at = repaired_at  # the outer step from which all averages so far are as good as one model
         self.sound_step = 0  # no checkpoint up to this step holds an average that is not repaired
 
     def verdict(self, member: Member, update: Update, outer_step: int, num_steps_left: int) -> Verdict | None:
@@ -74,11 +76,11 @@ class Rivals:
         num_other_tokens = max(num_merged_tokens, sum(other.tokens for other in others))
         prevails = update.tokens >= _PREVAILING_RATIO * num_other_tokens
         is_dropped = is_too_far_apart(diverged_at, num_steps_apart, num_steps_left)
-        if not is_dropped:
+        num_needed_steps = num_repair_steps(diverged_at, num_steps_apart)
+        if num_needed_steps and not is_dropped:
             if outer_step >= self.repaired_at:
                 self.sound_step = min(version.outer_step for version in self._current)
-            repaired_at = outer_step + num_repair_steps(diverged_at, num_steps_apart)
-            self.repaired_at = max(self.repaired_at, repaired_at)
+            self.repaired_at = max(self.repaired_at, outer_step + num_needed_steps)
         return _Return(update, newest_step, is_dropped, prevails and not is_dropped)
 
     def _steps_of_larger_model(self, member: Member, update: Update) -> int:
