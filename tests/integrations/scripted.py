@@ -31,6 +31,7 @@ class ScriptedLearner:
     is_checkpoint_ahead = False
     run_key = ""
     must_send_files = False
+    unfrozen_names = ()
     ancestry = Ancestry()
     versions = ()  # no merge ever arrives
     published = contextlib.nullcontext

@@ -42,6 +42,7 @@ class _Script:
             scheduler = get_scheduler(recipe.schedule, optimizer, recipe.warmup_steps, self.max_steps)
             self.scheduler = self.accelerator.prepare(scheduler)
         self.step = 0
+        self.epoch = 0.0  # with the share of the current one
 
     def resume(self) -> None:
         if steps := [int(path.name.removeprefix("step_")) for path in self.directory.glob("step_*")]:
@@ -74,6 +75,8 @@ class _Script:
     def update(self) -> None:
         if self.recipe.rate_source != "scheduler":
             step = recipe_step(self.step) if self.recipe.rate_source == "recipe_step" else self.step
+            if self.recipe.rate_source == "epoch":
+                step = self.epoch * self.steps_per_epoch
             self.optimizer.param_groups[0]["lr"] = self.rate_at(step)
         self.optimizer.step()
         if self.scheduler is not None:
@@ -101,8 +104,9 @@ class _Script:
 def by_epochs(attempt: Attempt) -> None:
     script = _Script(attempt)
     script.resume()
-    for loader in script.remaining_epochs():
-        for batch in loader:
+    for epoch, loader in enumerate(script.remaining_epochs()):
+        for index, batch in enumerate(loader):
+            script.epoch = epoch + index / len(loader)
             script.train_batch(batch)
             script.count_step()
     script.end()

@@ -142,6 +142,25 @@ def rate_of_the_run(job: Job) -> Expected:
     return Expected(2 * _NUM_STEPS, 2 * _NUM_EXAMPLES, rate_factor=math.sqrt(3))
 
 
+def rate_after_restart(job: Job) -> Expected:
+    """Compute the rate from the run's step, after the only learner has started its count again."""
+    (machine,) = job.scenario.machines
+    job.start()
+    job.wait_until(lambda: len(job.steps) > _NUM_STEPS // 2)
+    job.scripts[-1].kill()
+    job.join(machine)
+    _read(job, r"no learner's count has kept up.*hf_diloco\.recipe_step")
+    _restart(job, replace(job.scenario.recipe, rate_source="recipe_step"))
+    return Expected()
+
+
+def rate_of_the_epoch(job: Job) -> Expected:
+    """Change nothing, because a rate that follows the share of the epoch does not need all steps."""
+    job.start()
+    _read(job, "The learning rate changes without a scheduler")
+    return Expected(2 * _NUM_STEPS, 2 * _NUM_EXAMPLES, rate_factor=math.sqrt(3))
+
+
 def _read(job: Job, pattern: str) -> tuple:
     """Wait until a terminal shows the pattern, and return the text that matches and the numbers in its groups."""
 
@@ -203,6 +222,7 @@ class Case(NamedTuple):
 
 _WHOLE = {"batch_size": _BATCH, "accumulation": 1}
 _BY_STEPS = {"max_steps": _NUM_STEPS, "num_epochs": None, "num_rows": 1000}
+_DECAY_BY_CALLBACK = {"schedule": "constant", "rate_source": "own count", "save_steps": 2}
 _BY_EPOCHS_SHAPES: list[Shape] = ["trainer", "epochs", "by hand"]
 _BY_STEPS_SHAPES: list[Shape] = ["trainer", "break", "by hand"]
 
@@ -224,6 +244,8 @@ CASES = [
     *(Case(follow, "trainer", 1, _BY_STEPS) for follow in (length_of_run, length_of_learner)),
     *(Case(follow, "explicit", 1, _BY_STEPS) for follow in (length_of_run, length_of_learner)),
     Case(rate_of_the_run, "epochs", 3, _WHOLE | {"num_rows": _NUM_EXAMPLES, "rate_source": "own count"}, True),
+    Case(rate_of_the_epoch, "epochs", 3, _WHOLE | {"num_rows": _NUM_EXAMPLES, "rate_source": "epoch"}, True),
+    Case(rate_after_restart, "trainer", 1, _BY_STEPS | _DECAY_BY_CALLBACK),
 ]
 
 

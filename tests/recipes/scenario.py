@@ -26,7 +26,7 @@ class Recipe:
         save_steps: The steps between two checkpoints, or 0 for none.
         saves_in_loop: Whether a loop saves its model at its last step, instead of after the loop.
         finds_batch_size: Whether Trainer begins with a batch that is too large, and has `auto_find_batch_size`.
-        rate_source: Whether a loop has a scheduler, or sets its rate from `recipe_step` or from its own count.
+        rate_source: Whether a script has a scheduler, or sets its rate from `recipe_step`, its own count or the epoch.
         token_budget: The most tokens in a batch, or 0 for batches of one size. `batch_size` is then about the mean.
         best_after: The steps in the model with the lowest held-out loss, or 0 if Trainer selects no best model.
         phase_step: The exact step for which a Trainer's callback waits, or 0 for none.
@@ -46,7 +46,7 @@ class Recipe:
     save_steps: int
     saves_in_loop: bool
     finds_batch_size: bool
-    rate_source: Literal["scheduler", "recipe_step", "own count"] = "scheduler"
+    rate_source: Literal["scheduler", "recipe_step", "own count", "epoch"] = "scheduler"
     token_budget: int = 0
     best_after: int = 0
     phase_step: int = 0

@@ -36,7 +36,7 @@ SEEDS = {
     "a loop without accumulation has steps to spare": 9,
     "a small loop that accumulates by hand reports first, and the batch is stated": 246,
 }
-NUM_REMEDY_CASES = 26
+NUM_REMEDY_CASES = 28
 
 
 def run_seeds(*seeds: int | str) -> subprocess.CompletedProcess[str]:

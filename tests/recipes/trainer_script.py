@@ -1,12 +1,14 @@
 """A Trainer script that takes only `recipe_step` from hf-diloco."""
 
 import copy
+import itertools
 from typing import Any
 
 from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArguments, trainer_utils
 
 from hf_diloco import recipe_step
 from recipes import best_model, trl_trainers
+from recipes.scenario import Recipe
 from recipes.training import Attempt, Model, Stage, TokenModel, collate, make_dataset
 
 
@@ -30,8 +32,10 @@ class Curriculum(TrainerCallback):
         self._is_set_up |= state.global_step == 0
         assert self._is_set_up
         step = state.global_step
+        # Reading the run's step would explain the changes of a rate that is set by hand.
+        run_step = recipe_step(step) if self._attempt.recipe.rate_source == "scheduler" else step
         # A copy is a plain integer, so the checks' comparisons do not count as this callback's.
-        self._attempt.stage = Stage(copy.copy(step), step / state.max_steps, recipe_step(step))
+        self._attempt.stage = Stage(copy.copy(step), step / state.max_steps, run_step)
 
 
 class ExactStep(TrainerCallback):
@@ -48,6 +52,19 @@ class ExactStep(TrainerCallback):
         # `Curriculum` has recorded Trainer's own count.
         is_due = self._attempt.stage.own_step >= self._step
         self._attempt.num_steps_out_of_phase += is_due != self._is_in_phase
+
+
+class Decay(TrainerCallback):
+    """Lowers the rate linearly, by its own count of steps or by the run's."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        self._recipe = recipe
+        self._counts = itertools.count()
+
+    def on_step_begin(self, args, state, control, optimizer, **kwargs):
+        count = next(self._counts)
+        step = recipe_step(count) if self._recipe.rate_source == "recipe_step" else count
+        optimizer.param_groups[0]["lr"] = args.learning_rate * (1 - step / (args.max_steps + 1))
 
 
 def _plain_trainer(attempt: Attempt, arguments: dict[str, Any]) -> Trainer:
@@ -90,6 +107,8 @@ def main(attempt: Attempt) -> None:
     trainer.add_callback(Curriculum(attempt, resumes=checkpoint is not None))
     if recipe.phase_step:
         trainer.add_callback(ExactStep(attempt, checkpoint))
+    if recipe.rate_source != "scheduler":
+        trainer.add_callback(Decay(recipe))
     trainer.remove_callback(PrinterCallback)
     trainer.train(resume_from_checkpoint=checkpoint)
     attempt.logged_losses += [line["loss"] for line in trainer.state.log_history if "loss" in line]

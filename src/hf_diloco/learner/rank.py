@@ -122,6 +122,11 @@ class Rank:
         return self._welcome is not None and self._welcome.wants_files
 
     @property
+    def unfrozen_names(self) -> tuple[str, ...]:
+        """The parameters that the scripts had unfrozen when this learner joined."""
+        return self._welcome.unfrozen_names if self._welcome else ()
+
+    @property
     def run_key(self) -> str:
         """An identifier of the run and its length, or an empty string if it is unknown."""
         return self._welcome.run_key if self._welcome else ""

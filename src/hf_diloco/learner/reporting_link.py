@@ -8,7 +8,7 @@ run's best model to download or upload it. A learner that stops early and leaves
 
 import logging
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 import torch
@@ -48,6 +48,7 @@ class ReportingLink:
         self.best_model: ms.BestModel | None = None
         self._link = link
         self._report: ms.ScriptEvaluated | None = None
+        self._unfrozen: ms.Unfrozen | None = None
         self._first_syncer = 0
         self._release: ms.Released | None = None  # on the current connection
         self._is_latecomer = False  # It was released before its first report, so no best model was announced to it.
@@ -78,6 +79,11 @@ class ReportingLink:
             self.expects_last_evaluation = False
             if not self.expects_amendment:
                 self.end()
+
+    def report_unfrozen(self, names: Iterable[str]) -> None:
+        """Send the names of the parameters that the script has unfrozen. They are repeated on each connection."""
+        self._unfrozen = ms.Unfrozen(names=tuple(names))
+        self._link.send(self._unfrozen)
 
     def amend(self, values: Mapping[str, Tensor], interrupted: Callable[[], bool]) -> bool:
         """Upload changed tensors after the goodbye, and return whether they are saved. Without any, do not wait."""
@@ -170,8 +176,9 @@ class ReportingLink:
             case Received(message=ms.Welcome() as welcome):
                 self.incarnation = welcome.incarnation
                 self._first_syncer = self._first_syncer or welcome.incarnation
-                if self._report is not None:
-                    self._link.send(self._report)
+                for report in (self._report, self._unfrozen):
+                    if report is not None:
+                        self._link.send(report)
             case Received(message=ms.BestModel() as best_model):
                 self.best_model = best_model
             case Received(message=ms.Released() as release):

@@ -292,6 +292,12 @@ class Stage(Event, kw_only=True, tag="stage"):
     stage: CurrentStage
 
 
+class Unfrozen(Event, kw_only=True, tag="unfrozen"):
+    """Records the parameters that the scripts have unfrozen so far."""
+
+    names: tuple[str, ...]
+
+
 class Late(Event, kw_only=True, tag="late"):
     """Records that an update arrived too late to be merged. The learner's next update includes its changes."""
 

@@ -109,6 +109,7 @@ class Facts:
     recent_losses: RecentLosses = field(default_factory=dict)
     loss_datasets: dict[int, str] = field(default_factory=dict)  # The recent losses were measured on these.
     rate_limit: float = NO_RATE_LIMIT
+    unfrozen_names: tuple[str, ...] = ()  # see `messages.Unfrozen`
     scores: Scores = field(default_factory=Scores)
     written_for: tuple[WeightsId, ...] = ()  # The checkpoint was written for the evaluations of these weights.
     rate_factor: float = 1.0  # of the latest merge; see protocol/syncer/damping/damper.py
@@ -320,6 +321,7 @@ class SavedRun:
             started=facts.started,
             final=facts.final,
             rate_limit=facts.rate_limit,
+            unfrozen_names=facts.unfrozen_names,
             rate_factor=facts.rate_factor,
             num_restarts=facts.num_restarts,
             is_running=facts.is_running,
@@ -481,6 +483,7 @@ class History:
     rate_limit: float = NO_RATE_LIMIT
     scores: Scores = field(default_factory=Scores)
     rate_factor: float = 1.0  # see Facts
+    unfrozen_names: tuple[str, ...] = ()  # likewise
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> History:
         for event in events.as_events(lines):
@@ -515,6 +518,8 @@ class History:
                     self.rate_limit = NO_RATE_LIMIT
                 case events.Scheduled():
                     self.rate_limit = event.schedule.rate_limit
+                case events.Unfrozen():
+                    self.unfrozen_names = event.names
                 case events.RecipeChosen():
                     self.recipe = event.batch
                 case events.Evaluation():

@@ -178,6 +178,7 @@ class RunCoordinator:
             run_spec, self.rounds, self.ledger, self.data, links, tape, saved.facts.missed_stop if saved else ()
         )
         self.shared_progress.rate_limit.reset(resumption.history.rate_limit)
+        self.shared_progress.unfrozen_names = resumption.history.unfrozen_names
         self.wait_report = WaitReport(self.view, links, tape, self.evictions)
         self._preemptions: dict[int, str] = {}  # the reasons that learners have announced on their current connection
 
@@ -312,6 +313,7 @@ class RunCoordinator:
         welcome = replace(welcome, run_key=run_key, ancestry=self.ancestry, has_peers=self._has_peers(learner_id))
         digest = digest_to_check(self.run_spec.hello.constants_digest)
         welcome = replace(welcome, digest_to_check=digest, shares_auxiliary=not digest)
+        welcome = replace(welcome, unfrozen_names=self.shared_progress.unfrozen_names)
         self._links.send(to_welcome, stamped(welcome, 0, time.monotonic()))
         if decision.accounted or decision.warning:
             self._links.send([learner_id], ms.CheckpointAhead(accounted=decision.accounted))
@@ -417,8 +419,10 @@ class RunCoordinator:
             case ms.Staying():
                 self._auxiliary.leave(learner_id, is_final=True)
                 self.evaluations.final.confirm(learner_id)
-            case ms.EvaluationBegins() | ms.ScriptEvaluated() | ms.ScriptWarning():
+            case ms.EvaluationBegins() | ms.ScriptEvaluated():
                 pass  # observed above
+            case ms.Unfrozen():
+                self.shared_progress.record_unfrozen(message)
             case ms.Evaluated():
                 self.evaluations.end(learner_id, message, self.step)
             case ms.Update():
@@ -729,6 +733,7 @@ class RunCoordinator:
             lost_until=self._lost_until,
             missed_stop=self.shared_progress.missed_stop(),
             rate_limit=self.shared_progress.rate_limit.value,
+            unfrozen_names=self.shared_progress.unfrozen_names,
             rate_factor=self.view.merged_rate_factor,
             repaired_at=self.view.repaired_at,
             is_from_scratch=self.view.is_from_scratch,

@@ -25,8 +25,6 @@ from hf_diloco.integrations.trainer.callbacks.watched_step import Comparisons, W
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.learner.model.stash import Stash
 from hf_diloco.learner.model.stored import Rows
-from hf_diloco.storage.status_file import Status
-from hf_diloco.syncer.status.incidents import incident_lines
 
 pytestmark = pytest.mark.fast
 
@@ -198,7 +196,7 @@ def test_callback_with_another_error_is_called_once():
 
 
 @pytest.mark.parametrize("is_hidden", [False, True])
-def test_new_process_unfreezes_its_layer_or_names_the_layer_and_the_callback(run, caplog, is_hidden):
+def test_new_process_unfreezes_its_layer_or_names_the_callback(run, caplog, is_hidden):
     def freeze(step):
         step = int(step) if is_hidden else step
         if step in (0, 3):
@@ -215,9 +213,7 @@ def test_new_process_unfreezes_its_layer_or_names_the_layer_and_the_callback(run
 
     assert layer.weight.requires_grad != is_hidden
     assert [log["step"] for log in trainer.state.log_history if "loss" in log] == list(range(9, 17))
-    summary = " ".join(incident_lines(msgspec.convert(second.syncer.status(), Status), None))
-    assert ("(Asks)" in caplog.text, "'layers.0.weight'" in caplog.text) == (is_hidden, is_hidden)
-    assert ("(Asks)" in summary, "'layers.0.weight'" in summary) == (False, is_hidden)
+    assert ("(Asks)" in caplog.text) == is_hidden
 
 
 @pytest.mark.parametrize("event", ["on_train_begin", "on_epoch_begin", "on_step_begin", "on_step_end"])

@@ -13,7 +13,6 @@ from torch.utils.data import DataLoader
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.integrations.loop import after_run, attached
 from hf_diloco.integrations.loop.budget import StepBudget
-from hf_diloco.integrations.loop.loaders import _of_pass
 from hf_diloco.integrations.loop.own_count import OwnCount
 from hf_diloco.learner.optimizer.script_rate import ScriptRate
 from hf_diloco.protocol.schedule import NO_RATE_LIMIT, Schedule
@@ -28,27 +27,27 @@ NUM_STEPS = NUM_EPOCHS * PER_EPOCH
 MAX_LEAD = StepBudget(NUM_STEPS, 0).max_lead
 
 
-class Loader:
-    __len__ = _of_pass(lambda _: PER_EPOCH // 2)
-
-
 def simulate(share_at, run_step_at=lambda step: 2 * step, *, has_faster_peer=False):
-    """Take half of each epoch's steps, with a rate that falls linearly with ``share_at``."""
-    rate, limit, loader = ScriptRate(), RateLimit(), Loader()
+    """Take half of each epoch's steps, with a rate that falls linearly with ``share_at``, and return the rates."""
+    rate, limit, rates = ScriptRate(), RateLimit(), []
     rate.begin(lambda: False, NO_RATE_LIMIT, is_late=False, has_resumed=False, is_first_rank=True)
     learner = SimpleNamespace(script_rate=rate, schedule=Schedule())
-    position, data = SimpleNamespace(script_step=0, is_by_epochs=True), SimpleNamespace()
+    position, data = SimpleNamespace(script_step=0, is_by_epochs=True), SimpleNamespace(doubles_length=False)
     member = SimpleNamespace(learner=learner, position=position, data=SimpleNamespace(gather=lambda own: [own]))
-    own_count = OwnCount(member, StepBudget(NUM_STEPS, 0), data, loader)
+    own_count = OwnCount(member, StepBudget(NUM_STEPS, 0), data)
     for step in range(NUM_STEPS // 2):
         epoch, index = divmod(step, PER_EPOCH // 2)
-        rate.step(1 - share_at(SimpleNamespace(step=step, epoch=epoch, index=index, loader=loader)), limit.value)
+        data.is_at_break = index + 1 == PER_EPOCH // 2
+        length = PER_EPOCH if data.doubles_length and not data.is_at_break else PER_EPOCH // 2
+        wanted = 1 - share_at(SimpleNamespace(step=step, epoch=epoch, index=index, length=length))
+        rates.append(wanted * rate.step(wanted, limit.value))
         limit.record(0, rate.offer)
         if has_faster_peer:
             limit.record(1, 1 - position.script_step / NUM_STEPS)
         learner.schedule = Schedule(are_rates_behind=float(limit.are_all_behind))
         position.script_step, data.num_updates_in_pass = run_step_at(step + 1), index + 1
         own_count.after_updates(1)
+    return rates
 
 
 def by_steps(at):
@@ -66,13 +65,25 @@ def test_rate_that_falls_by_half_of_the_steps_is_refused(share_at):
     [
         pytest.param(lambda at: at.epoch / NUM_EPOCHS, id="per epoch"),
         pytest.param(lambda at: max(at.epoch - (at.index == 0), 0) / NUM_EPOCHS, id="after the epoch's first step"),
-        pytest.param(lambda at: (at.epoch + at.index / len(at.loader)) / NUM_EPOCHS, id="share of the pass"),
+        pytest.param(lambda at: (at.epoch + at.index / at.length) / NUM_EPOCHS, id="share of the pass"),
         pytest.param(lambda at: (at.epoch * PER_EPOCH + at.index) / NUM_STEPS, id="step from the epoch"),
         pytest.param(lambda at: max(1 - (at.step + 1) / 200, 0), id="only a warm-up"),
     ],
 )
 def test_rate_that_needs_no_more_steps_is_accepted(share_at):
     simulate(share_at)
+
+
+@pytest.mark.parametrize("first_lagging_step", range(140, 155))
+def test_length_is_tested_anywhere_in_a_pass_without_raising_the_rate(first_lagging_step):
+    def run_step_at(step):
+        return step + 200 * (step >= first_lagging_step) + max(step - first_lagging_step, 0)
+
+    rates = simulate(lambda at: (at.epoch + at.index / at.length) / NUM_EPOCHS, run_step_at)
+    assert rates == pytest.approx(sorted(rates, reverse=True))
+    assert rates == pytest.approx([1 - 2 * step / NUM_STEPS for step in range(NUM_STEPS // 2)], abs=2.1 / NUM_STEPS)
+    with pytest.raises(UnsupportedError):
+        simulate(by_steps, run_step_at)
 
 
 def test_slow_loop_is_accepted_beside_one_that_keeps_up():

@@ -36,6 +36,7 @@ class LoopData:
         counts_passes: Whether the script is known to start at the first epoch of the run. If True, a pass that would be
             empty uses one step of data from the next epoch, so that the script's epoch counter stays correct.
         num_updates_in_pass: The optimizer steps that the loop has taken since the latest pass began.
+        doubles_length: Whether ``len(dataloader)`` is twice its estimate. See :mod:`.own_count`.
     """
 
     def __init__(self, accelerator: Any, dataloader: Any, member: Membership, first_epoch: int = 0) -> None:
@@ -43,6 +44,7 @@ class LoopData:
         self.may_skip = member.learner.global_step > 0
         self.counts_passes = False
         self.num_updates_in_pass = 0
+        self.doubles_length = False
         self.epoch = first_epoch  # the index of the epoch that the latest pass has read
         self.batch: Batch | None = None  # the latest one that the loop has received
         self._accelerator = accelerator
@@ -154,8 +156,9 @@ class LoopData:
                 self._loader.end_of_dataloader = is_last  # accelerator.accumulate then completes the step
                 if self._member.position.is_by_epochs:
                     num_left = self._num_batches_after(batch, number)
+                    length = (number + num_left) * (2 if self.doubles_length and num_left else 1)
                     # A script that only inspects a batch may still compute its length from the dataloader.
-                    set_pass_length(self._loader, None if self._is_probing and num_left else number + num_left)
+                    set_pass_length(self._loader, None if self._is_probing and num_left else length)
                 self.batch = batch
                 self._has_stepped = False
                 self._is_reading_ahead = True

@@ -17,7 +17,6 @@ Batches = Generator[Any]
 Handler = Callable[[Any, OwnBatches], Batches | None]
 
 _PASS_LENGTH = "_hf_diloco_pass_length"  # set on a dataloader
-_WAS_LENGTH_READ = "_hf_diloco_was_length_read"  # likewise
 _END = object()
 
 _handlers: list[weakref.WeakMethod[Handler]] = []
@@ -53,14 +52,8 @@ def set_pass_length(loader: Any, num_batches: int | None) -> None:
     vars(loader)[_PASS_LENGTH] = num_batches
 
 
-def was_length_read(loader: Any) -> bool:
-    """Return whether ``len(loader)`` was called since the previous call of this function."""
-    return bool(vars(loader).pop(_WAS_LENGTH_READ, False))
-
-
 def _of_pass(original: Callable[[Any], int]) -> Callable[[Any], int]:
     def length(loader: Any) -> int:
-        vars(loader)[_WAS_LENGTH_READ] = True
         return vars(loader).get(_PASS_LENGTH) or original(loader)
 
     return length

@@ -145,7 +145,7 @@ class LoopSession:
         self.corrections = Corrections(member)
         first_epoch = self._first_epoch(state)
         self.data = LoopData(setup.accelerator, setup.dataloader, member, first_epoch) if member.feed else None
-        self._own_count = OwnCount(member, self.budget, self.data, setup.dataloader)
+        self._own_count = OwnCount(member, self.budget, self.data)
 
     def _reseed(self, dataloader: Any) -> None:
         """Reseed a dataloader with a per-learner seed that is preserved on resume."""

@@ -245,6 +245,8 @@ class TrainerAdapter:
         if session.missed_steps:
             session.missed_steps.after_step(state.global_step)
         session.warnings.after_step()
+        if session.has_caught_up:
+            session.unfreezing.after_step()
         self._carry_out(control)
         self._watch_last_events()
         return control
@@ -271,7 +273,7 @@ class TrainerAdapter:
                 loss=session.loss.step(), is_last=is_own_last, was_skipped=was_skipped
             )
         is_finishing, first_count = is_own_last or not (session.has_work or member.stop_requested), state.global_step
-        if session.missed_steps is None or session.missed_steps.is_done:
+        if session.has_caught_up:
             self._add_steps(num_empty_steps(member, state, is_last=is_finishing))
         self._show_progress(is_last=is_finishing)
         if not is_own_last:
@@ -283,6 +285,7 @@ class TrainerAdapter:
             self._decision = Decision.FINISH
             _request_last_results(self.trainer)
         else:
+            session.lagging_rate.check()
             member.evaluate(member.shutdown.evaluate)
             self._decision = Decision.DRAIN if member.stop_requested else Decision.CONTINUE
 
@@ -291,7 +294,6 @@ class TrainerAdapter:
         is_last = self._decision is not Decision.CONTINUE
         if is_last:
             control.should_training_stop = True
-            session.warnings.before_end()
             # If this declines, `_on_step_end` carries out the decision after the script's callbacks.
             session.last_step.finish_first(partial(self._carry_out, control))
         has_left = member.has_ended and not member.holds_global
@@ -350,7 +352,6 @@ class TrainerAdapter:
         if member.stop_requested:
             self._decision = Decision.DRAIN
         elif not member.has_ended:
-            self._session.warnings.before_end()
             self._decision = Decision.STOP_EARLY if control.should_training_stop else Decision.FINISH
         self._carry_out(TrainerControl())  # Trainer acts on no further request.
         self._session.last_step.amend()

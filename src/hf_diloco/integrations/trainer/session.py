@@ -14,6 +14,7 @@ from hf_diloco.data.partition.datasets import data_seed
 from hf_diloco.data.sources.samplers import reseed
 from hf_diloco.errors import ConfigError, UnsupportedError
 from hf_diloco.integrations.shared.clipping import TrainerClipping
+from hf_diloco.integrations.shared.lagging_rate import LaggingRate
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.position import take_recipe_position
@@ -26,6 +27,7 @@ from hf_diloco.integrations.trainer.callbacks.merged_steps import MergedSteps
 from hf_diloco.integrations.trainer.callbacks.missed_steps import MissedSteps
 from hf_diloco.integrations.trainer.callbacks.stale_copies import StaleCopies
 from hf_diloco.integrations.trainer.callbacks.step_warnings import StepWarnings
+from hf_diloco.integrations.trainer.callbacks.unfreezing import Unfreezing
 from hf_diloco.integrations.trainer.data import TrainerData
 from hf_diloco.integrations.trainer.intervals import Intervals
 from hf_diloco.integrations.trainer.loss import RecentLoss
@@ -37,8 +39,11 @@ from hf_diloco.integrations.trainer.steps import num_steps_to_skip
 from hf_diloco.integrations.trainer.unused_pass import UnusedPass
 from hf_diloco.learner.description import JoiningScript
 from hf_diloco.learner.model.parallelism import check_parallel_sizes
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 
 _REFERENCE_MODELS = ("ref_model", "teacher_model")  # attributes of TRL's trainers
+# A rate that follows Trainer's count can be this share of the run ahead of it, and a new process then seems behind.
+_MAX_LEAD = 2 * LENGTH_TOLERANCE
 
 
 def separate_trackers(trainer: Trainer, learner_id: int | None) -> None:
@@ -106,10 +111,17 @@ class TrainerSession:
         self.stale_copies = StaleCopies(trainer.callback_handler, member)
         hooks.callback(self.stale_copies.release)
         self.warnings = StepWarnings(trainer, member, self.missed_steps)
+        self.unfreezing = Unfreezing(member)
+        self.lagging_rate = LaggingRate(member, _MAX_LEAD * member.position.num_run_steps)
         self.last_step = LastStep(trainer.callback_handler, member)
         self.loss = RecentLoss(trainer)
         self.clipping = TrainerClipping(trainer, member.learner)
         hooks.callback(self.clipping.restore_limit)
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether the script's callbacks see Trainer's own count, and no longer the steps that they have missed."""
+        return self.missed_steps is None or self.missed_steps.is_done
 
 
 def prepare_arguments(trainer: Trainer, plugin: DiLoCoPlugin, *, distributes: bool) -> None:

@@ -115,6 +115,7 @@ class Welcome(Stamped):
     recipe_steps: int | None = None  # The run trains this many steps of its recipe, and ends as one by tokens does.
     has_peers: bool = False  # Other learners train the model too, so this one's parameters are not the global ones.
     wants_files: bool = False  # The learner should send its tokenizer, which is not the one that the run began with.
+    unfrozen_names: tuple[str, ...] = ()  # See `Unfrozen`.
 
 
 class CheckpointAhead(Message):

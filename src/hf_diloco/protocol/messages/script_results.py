@@ -1,4 +1,4 @@
-"""The messages with which a learner reports its script's own evaluations, and doubts about that script."""
+"""The messages with which a learner reports its script's own evaluations, and what else that script does."""
 
 import hashlib
 from collections.abc import Sequence
@@ -123,7 +123,7 @@ class BestPart(Message):
     """Carries a fragment in fp32, or that other state in safetensors format. It has no payload if the model is gone."""
 
 
-class ScriptWarning(Message):
-    """Reports that a script may not train as intended, so that the summary can repeat the learner's warning."""
+class Unfrozen(Message):
+    """Reports the parameters that a script has unfrozen. It names none once the script has frozen some again."""
 
-    text: str
+    names: tuple[str, ...]

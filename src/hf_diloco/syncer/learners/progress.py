@@ -62,6 +62,7 @@ class SharedProgress:
         self._batch = BatchChoice(run_spec, self.recipe, ledger, tape, self._warn)
         self._schedules = Schedules(config, rounds.members, self.recipe, rounds.damper)
         self.rate_limit = self._schedules.rate_limit
+        self.unfrozen_names: tuple[str, ...] = ()
         self.measure = Measure(run_spec, rounds, ledger, data, self.recipe, time.monotonic())
         self._differences: deque[str] = deque(maxlen=_MAX_SETTING_WARNINGS)
         self._missed_stop = set(missed_stop)
@@ -194,6 +195,14 @@ class SharedProgress:
         self._unscaled.pop(learner_id, None)
         self._ended_early.discard(learner_id)
         self._apart.discard(learner_id)
+
+    def record_unfrozen(self, message: ms.Unfrozen) -> None:
+        """Remember the parameters that any script has unfrozen, for the processes that join later."""
+        reported = {*self.unfrozen_names, *message.names} if message.names else set()
+        names = tuple(name for name, _ in self._run_spec.hello.shapes if name in reported)
+        if names != self.unfrozen_names:
+            self.unfrozen_names = names
+            self._tape.record(events.Unfrozen(names=names))
 
     def acknowledge(self, learner_id: int, message: ms.ScheduleApplied) -> None:
         """Record the schedule that a learner now follows."""

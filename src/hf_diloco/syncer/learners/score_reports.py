@@ -79,8 +79,6 @@ class ScoreReports:
         elif isinstance(message, ms.NeedBestPart) and not message.digest.startswith(UPLOADED):
             if self.has_stayed(learner_id):
                 self._links.send([learner_id], ms.BestPart(), read_part(self._catalog, message))
-        elif isinstance(message, ms.ScriptWarning):
-            self._catalog.update(self._catalog.scores.with_warning(message.text))
         elif learner_id in self._deadlines or (isinstance(message, ms.Goodbye) and message.will_evaluate):
             if isinstance(message, ms.Goodbye) and message.may_skip_evaluation:
                 self._uncertain.add(learner_id)

@@ -7,8 +7,6 @@ from transformers import Trainer
 
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.trainer.callbacks.missed_steps import MissedSteps
-from hf_diloco.learner.leader import Leader
-from hf_diloco.protocol.messages import ScriptWarning
 
 logger = logging.getLogger(__name__)
 
@@ -24,8 +22,6 @@ class StepWarnings:
         self._member = member
         self._missed_steps = missed_steps
         self._is_catching_up = member.num_missed_steps > 0
-        # The run trains these parameters, but this process has kept them frozen since it joined mid-run.
-        self._frozen = list(member.parameters.trainable) if self._is_catching_up else []
         self._accumulation = trainer.args.gradient_accumulation_steps
         self._watches_accumulation = True
 
@@ -35,22 +31,11 @@ class StepWarnings:
             return
         if self._watches_accumulation:
             self._check_accumulation()
-        if self._frozen:
-            trainable = self._member.parameters.trainable
-            self._frozen = [name for name in self._frozen if not trainable[name].requires_grad]
         if self._is_catching_up and (self._missed_steps is None or self._missed_steps.is_done):
             self._is_catching_up = False
             self._check_restart()
 
-    def before_end(self) -> None:
-        """Tell the syncer about the parameters that have stayed frozen until the end."""
-        learner = self._member.learner
-        if self._frozen and not self._is_catching_up and isinstance(learner, Leader):
-            learner.reports.send(ScriptWarning(text=self._describe_frozen()))
-
     def _check_restart(self) -> None:
-        if self._frozen:
-            logger.warning("%s %s", self._member, self._describe_frozen())
         doubtful = self._missed_steps.doubtful_callbacks if self._missed_steps else []
         if names := [name for name in doubtful if name not in self._private_callbacks()]:
             text = (
@@ -63,13 +48,6 @@ class StepWarnings:
         """Return the names of the libraries' private callbacks, to which a user cannot apply a remedy."""
         kinds = map(type, self._trainer.callback_handler.callbacks)
         return {kind.__name__ for kind in kinds if kind.__name__[0] == "_" and kind.__module__.startswith(_LIBRARIES)}
-
-    def _describe_frozen(self) -> str:
-        others = f" and {len(self._frozen) - 1:,} more" if len(self._frozen) > 1 else ""
-        return (
-            f"A process that joined mid-run keeps parameters frozen that the run trains ({self._frozen[0]!r}{others}). "
-            f"If the script unfreezes them at an exact step or epoch, it may have missed that point. {_REMEDY}"
-        )
 
     def _check_accumulation(self) -> None:
         accumulation = self._trainer.args.gradient_accumulation_steps
