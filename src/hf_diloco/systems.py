@@ -1,5 +1,6 @@
 """The differences between Linux, where everything runs, and Windows and macOS, where only a learner does."""
 
+import ctypes
 import errno
 import math
 import os
@@ -61,6 +62,13 @@ def after_fork(in_child: Callable[[], object]) -> None:
     """Call a function in every forked child, on systems that can fork."""
     if sys.platform != "win32":
         os.register_at_fork(after_in_child=in_child)
+
+
+def replace_exit_code(code: int) -> None:
+    """Exit with `code` once Python has shut down. Calling `os._exit` now would lose what open files have buffered."""
+    if sys.platform != "win32":
+        libc = ctypes.CDLL(None)
+        libc.__cxa_atexit(libc._exit, ctypes.c_void_p(code), None)
 
 
 def permission_bits(descriptor: int) -> int:

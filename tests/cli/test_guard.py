@@ -57,6 +57,14 @@ def test_incomplete_result_fails_a_command_after_it_has_ended(own_code, code):
     assert (ended.returncode, ended.stdout) == (code, b"saved\n")
 
 
+@pytest.mark.parametrize("guard", [GUARD, []], ids=["guard", "python"])
+def test_exit_handler_fails_a_script_without_losing_its_output(tmp_path, guard):
+    imports = "import atexit; from hf_diloco.processes.lifecycle import fail_at_exit"
+    script = f"{imports}; atexit.register(fail_at_exit, '', 78); log = open('log', 'w'); log.write('buffered')"
+    assert subprocess.call([*guard, sys.executable, "-c", script], cwd=tmp_path) == 78
+    assert (tmp_path / "log").read_text() == "buffered"
+
+
 def test_reported_exit_code_passes_through_a_launcher():
     rank = "from hf_diloco.processes import lifecycle; lifecycle.report_exit_code(78)"
     assert subprocess.call([*GUARD, "sh", "-c", '"$@"; exit 1', "sh", sys.executable, "-c", rank]) == 78

@@ -11,6 +11,7 @@ from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.launcher import local, supervisor
 from hf_diloco.launcher.commands import plan_launchers
 from hf_diloco.processes.lifecycle import Failure
+from hf_diloco.processes.save_markers import SaveMarkers
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import LearnerStatus, Status
@@ -120,6 +121,19 @@ def test_failure_is_shown_promptly_and_in_the_summary(output_of):
 
 def test_local_save_is_no_plain_success(output_of):
     assert "local parameters, not the global model, to out/final." in output_of(World(60, 2, local_saves=["out/final"]))
+
+
+def test_run_fails_if_all_learners_have_missed_their_last_save(output_of, monkeypatch):
+    def miss_and_stop(self):
+        self.directory.logs.mkdir(exist_ok=True)
+        SaveMarkers(self._saved_marker).mark_missed("key")
+        stop_all(self)
+
+    results, stop_all = [], local.LocalRun.stop_all
+    monkeypatch.setattr(local.LocalRun, "stop_all", miss_and_stop)
+    monkeypatch.setattr(local.LocalRun, "_summarize", lambda self, result, seconds: results.append(result))
+    assert "also save after the loop" in " ".join(output_of(World(60, 2)).split())
+    assert [(result.finished, result.ok) for result in results] == [(True, False)]
 
 
 @pytest.mark.parametrize("lacks_outputs", [False, True])

@@ -24,6 +24,7 @@ from hf_diloco.launcher.instructions import dial_address, join_command
 from hf_diloco.launcher.learner import as_variables, sharing_variable, start_learner
 from hf_diloco.launcher.supervisor import SYNCER_GRACE_SECONDS, Supervisor
 from hf_diloco.processes.child import Child
+from hf_diloco.processes.save_markers import SaveMarkers
 from hf_diloco.storage.run_directory import RunDirectory
 
 _LOOPBACK = "127.0.0.1:0"
@@ -79,6 +80,7 @@ class LocalRun(Supervisor):
         self._environment |= environment or {}
         self._working_directory = Path.cwd()  # a caller of the Python API may change it while the run continues
         self._address = ""
+        self._saved_marker = (directory.logs / ".saved").absolute()
 
     def around(self, learner_id: int) -> list[str]:
         """Return extra interpreter arguments that wrap the learner command. Overridden by `hf-diloco chaos`."""
@@ -89,7 +91,7 @@ class LocalRun(Supervisor):
         launcher = self._launchers[self.learner_ids.index(learner_id)]
         self._address = dial_address(environment["HF_DILOCO_SYNCER"])
         connection = as_variables(syncer=self._address, token_file=self.directory.token)
-        connection |= as_variables(saved_marker=log.with_name(".saved").absolute())
+        connection |= as_variables(saved_marker=self._saved_marker)
         return start_learner(
             f"Learner {learner_id}",
             launcher,
@@ -116,6 +118,18 @@ class LocalRun(Supervisor):
             waits_for_work=True,
             stop_channel=self._stop_channels[index],
         )
+
+    def stop_all(self) -> None:
+        """Stop all processes, and check that one of the scripts has saved the final model if others have missed it."""
+        super().stop_all()
+        if SaveMarkers(self._saved_marker).take_missed():
+            self.lacks_outputs = True
+            self.reporter.message(
+                "The script saves its model by its count of steps, but the run was complete before any learner's count "
+                "reached its end. Use RUN_DIR/model, which has the final model. To get that from the script, also save "
+                "after the loop.",
+                "red",
+            )
 
     def describe_learners(self) -> str:
         """Describe the learners' processes and devices."""

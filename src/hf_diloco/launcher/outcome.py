@@ -47,7 +47,8 @@ class RunResult:
         local_saves: Paths to which the script saved a learner's local parameters instead of the global model.
         is_incomplete: Whether the run finished without some or all of a site's data, with outdated buffers, more
             than 5 % short of what its script trains alone, without the best model that its script has saved, too soon
-            after averaging models that were long apart, or without the files that its scripts wrote on Ray's nodes.
+            after averaging models that were long apart, without the final save of a loop, or without the files that
+            its scripts wrote on Ray's nodes.
     """
 
     finished: bool

@@ -59,7 +59,7 @@ class Supervisor(abc.ABC):
     ) -> None:
         self.directory = directory
         self.notices = Notices(directory.tape)
-        self.lacks_outputs = False  # A backend could not fetch the files that the scripts wrote.
+        self.lacks_outputs = False  # The scripts have not saved their results, or a backend could not fetch them.
         self.reporter: Reporter = LogReporter()
         self.syncer: Worker | None = None
         self.shards: list[Worker] = []  # from shard 1; the syncer itself is shard 0

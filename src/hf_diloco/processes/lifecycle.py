@@ -19,6 +19,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from hf_diloco import systems
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.processes import tree
 from hf_diloco.processes.causes import Cause, Relevance, exception_cause
@@ -152,6 +153,14 @@ def report_incomplete(reason: str, code: int) -> None:
     """Make the guard exit with `code` even if the command succeeds, so that the script can first save its results."""
     report(EventKind.INCOMPLETE, str(code))
     report_cause(EventKind.RAISED, Cause(Relevance.ORIGIN, reason, reason, is_of_run=True))
+
+
+def fail_at_exit(reason: str, code: int) -> None:
+    """Make the learner exit with `code`. Use this in an exit handler, whose exceptions Python ignores."""
+    if is_guarded():
+        report_incomplete(reason, code)
+    else:
+        systems.replace_exit_code(code)
 
 
 @functools.cache

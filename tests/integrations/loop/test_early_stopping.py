@@ -67,6 +67,7 @@ def test_local_result_fails_the_guard_of_another_launcher(
 ):
     reports = []
     monkeypatch.setattr(lifecycle, "report", lambda *event: reports.append(event))
+    monkeypatch.setattr(lifecycle, "is_guarded", lambda: True)
     monkeypatch.delattr("sys.last_value", raising=False)
     train_epoch(script := Script(accelerator(run())))
     if follows_remedy:

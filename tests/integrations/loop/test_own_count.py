@@ -15,6 +15,7 @@ from hf_diloco.integrations.loop import after_run, attached
 from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.loop.own_count import OwnCount
 from hf_diloco.learner.optimizer.script_rate import ScriptRate
+from hf_diloco.processes.save_markers import SaveMarkers
 from hf_diloco.protocol.schedule import NO_RATE_LIMIT, Schedule
 from hf_diloco.protocol.syncer.progress.schedules import RateLimit
 
@@ -103,31 +104,31 @@ def prepare(accelerator, run, num_batches):
     return own, *own.prepare(model, torch.optim.AdamW(model.parameters(), lr=0.01), loader)
 
 
-def train_on(own, model, optimizer, batch):
-    own.backward(model(batch).square().mean())
-    optimizer.step()
-    optimizer.zero_grad()
-
-
 @pytest.fixture
 def late_loop(run, accelerator, monkeypatch, tmp_path):
-    """Return a function that runs a loop of 40 steps, of which only 10 are left, and saves at an interval."""
+    """Return a function that runs a loop of 40 steps, of which only 10 are left. It saves at intervals and its end."""
 
-    def train(interval, growth, recipe_learners=1):
+    def train(interval, growth, recipe_learners=1, num_by_hand=1):
+        def steps(own, model, optimizer, loader):
+            for number, batch in enumerate(loader, 1):
+                own.backward(model(batch).square().mean())
+                if number % num_by_hand == 0:
+                    optimizer.step()
+                    optimizer.zero_grad()
+                    yield number // num_by_hand
+
         shared_run = run(recipe_learners=recipe_learners)
-        own, model, optimizer, loader = prepare(accelerator, shared_run, 40)
-        for batch in itertools.islice(loader, 30):  # This process stands for the other learners.
-            train_on(own, model, optimizer, batch)
+        own, *objects = prepare(accelerator, shared_run, 40 * num_by_hand)
+        list(itertools.islice(steps(own, *objects), 30))  # This process stands for the other learners.
         attached.loop_of(own).leave(permanently=False)
         attached.loop_of(own).detach()
-        own, model, optimizer, loader = prepare(accelerator, shared_run, 40)
-        for step, batch in enumerate(loader, 1):
+        own, model, *objects = prepare(accelerator, shared_run, 40 * num_by_hand)
+        for step in steps(own, model, *objects):
             training = attached.loop_of(own).training
-            if step == 10:
+            if step == 9:
                 schedule = training.member.learner.schedule._replace(batch_growth=growth)
                 monkeypatch.setattr(type(training.member.learner), "schedule", schedule)
-            train_on(own, model, optimizer, batch)
-            if step % interval == 0:
+            if step == 40 or (interval and step % interval == 0):
                 own.save_model(model, tmp_path / "out")
         assert_holds_global(shared_run, model)
         return own, model, training
@@ -139,13 +140,15 @@ def late_loop(run, accelerator, monkeypatch, tmp_path):
     ("interval", "growth", "last_save", "fails"),
     [
         (4, 2.0, None, True),
+        (3, 2.0, None, True),
+        (3, 2.0, "save_state", True),
         (4, 2.0, "save_model", False),
         (4, 2.0, "save_file", False),
-        (3, 2.0, None, False),
+        (None, 2.0, None, False),
         (4, 1.05, None, False),
     ],
 )
-def test_loop_fails_if_no_learner_reaches_its_last_save(
+def test_loop_fails_if_its_last_save_is_from_the_middle_of_the_run(
     late_loop, tmp_path, capsys, interval, growth, last_save, fails
 ):
     own, model, training = late_loop(interval, growth)
@@ -153,6 +156,8 @@ def test_loop_fails_if_no_learner_reaches_its_last_save(
         own.save_model(model, tmp_path / "out")
     elif last_save == "save_file":
         save_file(model.state_dict(), tmp_path / "final.safetensors")
+    elif last_save == "save_state":
+        own.save_state(tmp_path / "state")
     if fails:
         assert_rejected(capsys, training.after_script, "also save after the loop")
     else:
@@ -160,16 +165,38 @@ def test_loop_fails_if_no_learner_reaches_its_last_save(
 
 
 @pytest.mark.parametrize(
-    ("interval", "growth", "recipe_learners", "num_steps"),
-    [(4, 1.05, 1, 40), (4, 1.15, 1, 10), (3, 1.05, 1, 10), (4, 1.0, 2, 10)],
+    ("interval", "growth", "options", "num_steps"),
+    [
+        (4, 1.05, {}, 40),
+        (3, 1.05, {}, 40),
+        (3, 1.05, {"num_by_hand": 2}, 40),
+        (4, 1.15, {}, 10),
+        (None, 1.05, {}, 10),
+        (4, 1.0, {"recipe_learners": 2}, 10),
+    ],
 )
-def test_late_loop_takes_its_other_steps_only_for_a_save_at_the_last(
-    late_loop, tmp_path, interval, growth, recipe_learners, num_steps
+def test_late_loop_takes_its_other_steps_only_if_it_saves_by_its_count(
+    late_loop, tmp_path, interval, growth, options, num_steps
 ):
-    _, model, training = late_loop(interval, growth, recipe_learners)
+    _, model, training = late_loop(interval, growth, **options)
     assert training.num_updates == num_steps
-    saved = load_file(tmp_path / "out" / "model.safetensors")
-    assert all(torch.equal(saved[name], value) for name, value in model.state_dict().items()) == (num_steps == 40)
+    saved = load_file(tmp_path / "out" / "model.safetensors") if interval else {}
+    is_final = all(name in saved and torch.equal(saved[name], value) for name, value in model.state_dict().items())
+    assert is_final == (num_steps == 40)
+
+
+@pytest.mark.parametrize("has_other_saved", [False, True])
+def test_launcher_fails_only_if_no_learner_has_made_the_last_save(late_loop, monkeypatch, tmp_path, has_other_saved):
+    monkeypatch.setenv("HF_DILOCO_SAVED_MARKER", str(tmp_path / "saved"))
+    monkeypatch.setenv("HF_DILOCO_SHARED_DIRECTORY", "1")
+    markers = SaveMarkers(tmp_path / "saved")
+    own, _, training = late_loop(3, 2.0)
+    own.save_state(tmp_path / "state")
+    training.after_script()
+    if has_other_saved:
+        markers.mark_saved(training.member.learner.run_key)
+    assert markers.take_missed() != has_other_saved
+    assert not markers.take_missed()
 
 
 def test_late_loop_leaves_its_last_save_to_a_learner_in_the_same_directory(late_loop, monkeypatch):

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from test_attached_loop import NUM_EPOCHS, PER_EPOCH, Script, accelerator  # noqa: F401
+from test_attached_loop import NUM_EPOCHS, PER_EPOCH, Script, accelerator, assert_rejected  # noqa: F401
 from torch.optim.swa_utils import AveragedModel
 
 from hf_diloco.integrations.loop import after_run, attached
@@ -71,6 +71,23 @@ def test_loop_ends_at_the_first_update_of_its_average_and_is_told(script, capsys
     assert WARNING in capsys.readouterr().err
     attached.loop_of(script.accelerator).training.after_script()
     assert WARNING not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("saves_after_loop", [False, True])
+def test_loop_with_an_average_fails_if_it_leaves_an_earlier_save(script, capsys, tmp_path, saves_after_loop):
+    average = AveragedModel(script.model)
+    for _ in range(NUM_EPOCHS):
+        for batch in script.loader:
+            script.train_on(batch)
+            average.update_parameters(script.model)
+            if len(script.rates) in (4, NUM_STEPS):
+                script.accelerator.save_model(script.model, tmp_path / "out")
+    end = attached.loop_of(script.accelerator).training.after_script
+    if saves_after_loop:
+        script.accelerator.save_model(script.model, tmp_path / "out")
+        end()
+    else:
+        assert_rejected(capsys, end, "also save after the loop")
 
 
 @pytest.mark.parametrize("step_seconds", [60, 0.5])

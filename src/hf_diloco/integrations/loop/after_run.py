@@ -8,8 +8,8 @@ twice as many discarded steps as the one before, so that the loop needs few epoc
 
 With a recipe by steps, a loop may save at its last step, so the dataloader yields batches until it has got there. These
 steps would erase a moving average of the weights, so they end as soon as the script updates one. In a run by epochs, a
-loop ends a few steps early, which it keeps in reserve. It takes them too if it saves its model in the middle of epochs.
-If the last of its regular saves is due at its last step, it also takes any others that it lacks.
+loop ends a few steps early, which it keeps in reserve. If it saves its model in the middle of epochs, it takes them
+too, and any others that it lacks because it is slow or has restarted.
 
 A slow or restarted learner may have most of those steps left. If the learners of `hf-diloco launch` share their
 directories, such a learner exits as soon as another one has saved the result and completed the script.
@@ -39,6 +39,7 @@ from hf_diloco.integrations.shared.saving.saves import shares_directory
 from hf_diloco.integrations.shared.setup.refusals import say, say_once
 from hf_diloco.learner.optimizer.joint import members_of
 from hf_diloco.learner.optimizer.step_hooks import around_steps
+from hf_diloco.processes.save_markers import SaveMarkers
 
 _MAX_IDLE_SECONDS = 20.0  # a script whose remaining steps take less time runs to its end
 
@@ -59,7 +60,7 @@ class AfterRun:
         self._setup = setup
         self._run_key = run_key
         marker = os.environ.get("HF_DILOCO_SAVED_MARKER")
-        self._marker = Path(marker) if marker and run_key and shares_directory() else None
+        self._markers = SaveMarkers(Path(marker)) if marker and run_key and shares_directory() else None
         self._last_step_at: float | None = None
         self._step_seconds = math.inf  # of the fastest step, because others include evaluations
         self._has_announced_steps = False
@@ -136,15 +137,17 @@ class AfterRun:
 
     def after_script(self) -> None:
         """Tell the other learners if this script, which has ended without an error, has saved the result."""
-        if self._marker is not None and self.has_saved and self._setup.accelerator.is_main_process:
-            with suppress(OSError):  # they then run to their end
-                self._marker.write_text(self._run_key)
+        if self._markers is not None and self.has_saved:
+            self._markers.mark_saved(self._run_key)
+
+    def leave_save_to_others(self) -> bool:
+        """Return whether the launcher will check that another learner has made the save that this one has missed."""
+        if self._markers is not None:
+            self._markers.mark_missed(self._run_key)
+        return self._markers is not None
 
     def _is_result_saved(self) -> bool:
-        try:
-            return self._marker is not None and self._marker.read_text() == self._run_key
-        except OSError:
-            return False
+        return self._markers is not None and self._markers.is_saved(self._run_key)
 
     def _restore_buffers(self) -> None:
         for buffer, value in self._buffers:

@@ -407,7 +407,7 @@ class AttachedLoop:
         if not hasattr(sys, "last_value"):
             self.leave(permanently=False)
             if self.training is not None:
-                self.training.report_missed_save()
+                self.training.at_exit()
         elif self.training is not None and self.training.num_ranks == 1:
             self.training.session.close(sys.last_value)
 

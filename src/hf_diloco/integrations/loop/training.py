@@ -1,7 +1,7 @@
 """Manages an unmodified Accelerate loop from the moment it joins the run until the script ends."""
 
+import math
 import weakref
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from itertools import islice
@@ -16,7 +16,9 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.tokens import UncopiedHook
 from hf_diloco.errors import ConfigError, IncompleteResultError, LearnerRefusedError, UnsupportedError
 from hf_diloco.integrations.loop.after_run import AfterRun
+from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.loop.contract import MAX_LOCAL_STEPS, SET_LENGTH, Contract
+from hf_diloco.integrations.loop.final_save import ScriptSaves
 from hf_diloco.integrations.loop.length import Length, given_length, inferred_length
 from hf_diloco.integrations.loop.loaders import OwnBatches, set_pass_length
 from hf_diloco.integrations.loop.models import trained_model
@@ -151,12 +153,9 @@ class AttachedTraining:
         self._num_passes = 0
         self._finished_at = 0  # the script's number of updates when the run ended
         self._num_trained = 0  # updates that this process has contributed to the run
-        self._saved_after = 0  # this many of them, if the script's last save was during the run
-        self._copied_after = 0  # this many of them, if it has since taken local parameters with `state_dict`
-        self._read_steps: deque[int] = deque(maxlen=2)  # the latest ones of its count at which it has called that
-        self._model_save_steps: set[int] = set()  # by the script's count
-        self._has_saved_at_batch = False  # The script has saved its model since it received the latest batch.
-        self._saves_within_passes = False  # It has done so at a batch that was not announced as the last of its pass.
+        self._saves = ScriptSaves()
+        self._is_last_batch = False  # The latest one was announced as the last of its pass.
+        self._has_completed_pass = False  # The loop has read the latest one to its end.
         self._takes_last_steps = False  # after the run, because the script may save at one of them
         self._is_unscheduled = False  # The schedule has yet to hear of the latest update.
         self._has_trained = self.has_stepped = self._uses_backward = False
@@ -222,11 +221,6 @@ class AttachedTraining:
         return self.num_updates >= self.contract.planned_updates
 
     @property
-    def _num_script_steps(self) -> int:
-        """The optimizer steps that the script takes alone. The plan counts each batch that it accumulates by hand."""
-        return self.contract.planned_updates // self.session.observed.num_by_hand
-
-    @property
     def _divides_batch(self) -> bool:
         return self.member.learner.schedule.batch_growth <= 1 + LENGTH_TOLERANCE
 
@@ -253,6 +247,7 @@ class AttachedTraining:
         """Yield the batches of one pass over the training dataloader, skipping the first ``number`` batches."""
         data = self.session.data
         self._num_passes += not number
+        self._has_completed_pass = False
         if not self.is_open and not self.is_after_run:
             yield from islice(own_batches(), number, None)
             return
@@ -261,10 +256,8 @@ class AttachedTraining:
                 number += 1
                 self._batch = batch
                 self._companions = list(self._reading)
-                self._has_saved_at_batch = False
+                self._is_last_batch = self._is_announced_as_last(num_skipped + number)
                 yield batch
-                if self._has_saved_at_batch and self._position.is_by_epochs:
-                    self._saves_within_passes |= num_skipped + number < len(self.dataloader)
                 if not self.is_open:
                     break
         if self.is_open and self.session.member.has_ended:
@@ -278,16 +271,22 @@ class AttachedTraining:
             self._companions = list(self._reading)
             number += 1
             yield batch
+        self._has_completed_pass = True
         self.amend()
         if self._takes_last_steps and self._position.is_by_epochs:
             set_pass_length(self.dataloader, number)  # The script may divide its sum of losses by this.
+
+    def _is_announced_as_last(self, number: int) -> bool:
+        if self._position.is_by_epochs:  # Accelerate's flag also marks the end of the data that is leased.
+            return number >= len(self.dataloader)
+        return bool(self.dataloader.end_of_dataloader)
 
     def _batches_after_run(self, own_batches: OwnBatches, *, is_new_pass: bool) -> Iterator[Any]:
         after_run = self._after_run
         if after_run is None:
             return
         num_extra_passes = self._num_passes - self.contract.planned_passes
-        if self._takes_last_steps and not self._is_past_plan and not after_run.keeps_average:
+        if self._takes_last_steps and self.session.budget.num_left > 0 and not after_run.keeps_average:
             yield from after_run.batches_until_last_step(own_batches, self.session)
         # A learner that received no data in the last epochs must not reread examples that others trained on.
         elif is_new_pass and (num_extra_passes > 0 or not self.contract.starts_with_run):
@@ -387,86 +386,58 @@ class AttachedTraining:
 
     def after_script(self) -> None:
         """Record that the script has ended without an error, and fail if its result is not the global model."""
-        if self._after_run is not None:
-            self._after_run.after_script()
-        if problem := self._describe_local_result() or self._describe_missed_save():
-            self._reports_save = False
+        if problem := self._check_saves():
             reject(problem)
-        self.report_missed_save()
 
-    def _describe_local_result(self) -> str | None:
-        """Explain a save of local parameters at an early stop. One from an earlier step was chosen on purpose."""
-        learner, save = self.member.learner, self.outputs.guard.local_save
-        if not (self._has_stopped_early and self._num_trained and isinstance(learner, Leader) and learner.has_peers):
-            return None
-        if self.contract.has_loaded:
-            return None
-        if save is not None and save.num_steps == self._num_trained:
-            what = f"saved this learner's local parameters in {save.directory}"
-        elif self._copied_after == self._num_trained:
-            what = "took this learner's local parameters with state_dict()"
-        else:
-            return None
-        return (
-            f"the script stopped early and {what}. Use the global model, which goes to RUN_DIR/model. To save it in "
-            "the script, call accelerator.end_training() after the loop, before you load or save any weights, or put "
-            "the loop inside `with DiLoCo(...)`."
-        )
-
-    def _describe_missed_save(self) -> str | None:
-        """Explain that no learner has reached the last of the script's regular saves, which is at its last step."""
-        if not (self._saved_after and self._after_run and self._position.is_by_epochs):
-            return None
-        # If the batch is divided, a slow learner can leave that save to a faster one.
-        if not self._is_last_save_ahead() or self._divides_batch:
-            return None
-        interval = min(self._model_save_steps - {0})
-        return (
-            f"the script saves its model every {interval} steps, but the learners could not divide its batch, so this "
-            f"one has completed the run after {self.num_updates} of {self._num_script_steps} steps, and has not saved "
-            "the final model. Use RUN_DIR/model, which has it. To get it from the script, also save after the loop."
-        )
-
-    def _is_last_save_ahead(self) -> bool:
-        """Return whether the script saves its model at an interval that ends with its last step, which is to come."""
-        steps = sorted(self._model_save_steps - {0})
-        if not steps or self.num_updates >= self._num_script_steps:
-            return False
-        interval = steps[0]
-        return steps == list(range(interval, self.num_updates + 1, interval)) and self._num_script_steps % interval == 0
-
-    def report_missed_save(self) -> None:
-        """Tell the user, at most once, if a script that is exiting may not have saved the final model."""
-        if not self._reports_save:
-            return
-        self._reports_save = False
-        if problem := self._describe_local_result() or self._describe_missed_save():
+    def at_exit(self) -> None:
+        """Like :meth:`after_script`, for an exit handler of a script that hf-diloco has not started."""
+        if problem := self._check_saves():
             say(problem)
-            lifecycle.report_incomplete(problem, NOT_ATTACHABLE)  # An exit handler cannot change the exit code.
-        elif self._has_stopped_early:
-            self.outputs.guard.training_stopped()
-        elif self._after_run is None:
-            return
-        elif self._saved_after:
+            lifecycle.fail_at_exit(problem, NOT_ATTACHABLE)
+
+    def _check_saves(self) -> str | None:
+        """Return why the script's result is wrong, or else say what it may lack. Only the first call does anything."""
+        if not self._reports_save:
+            return None
+        self._reports_save = False
+        if self._has_stopped_early:
+            return self._check_early_saves()
+        return None if self._after_run is None else self._check_last_save(self._after_run)
+
+    def _check_early_saves(self) -> str | None:
+        learner, guard = self.member.learner, self.outputs.guard
+        lacks_others = isinstance(learner, Leader) and learner.has_peers and not self.contract.has_loaded
+        if lacks_others and (problem := self._saves.describe_local_result(self._num_trained, guard.local_save)):
+            return problem
+        guard.training_stopped()
+        return None
+
+    def _check_last_save(self, after_run: AfterRun) -> str | None:
+        is_short = self._may_have_missed_last_step()
+        if is_short and (problem := self._saves.describe_stale_result(self._num_trained)):
+            return None if after_run.leave_save_to_others() else problem
+        after_run.after_script()
+        # A loop that has not reached its last step has not made its final save, even if it has saved a checkpoint.
+        may_lack_save = not self._is_past_plan or (is_short and not after_run.has_saved)
+        if saved_after := self._saves.saved_after:
             say(
-                f"the script's last known save was after {self._saved_after} of its {self._num_trained} steps, before "
-                "the final merges. The final model is in RUN_DIR/model."
+                f"the script's last known save was after {saved_after} of its {self._num_trained} steps, before the "
+                "final merges. The final model is in RUN_DIR/model."
             )
-        elif self._position.counts_recipe_steps and self._may_have_missed_last_step(
-            has_saved=self._after_run.has_saved
-        ):
+        elif may_lack_save and self._position.counts_recipe_steps:
             say(
                 "if the script saves its model only at its last step, the run was complete before this learner got "
                 "there. The final model is in RUN_DIR/model."
             )
+        return None
 
-    def _may_have_missed_last_step(self, *, has_saved: bool) -> bool:
-        # A loop that has not reached its last step has not made its final save, even if it has saved a checkpoint.
-        if not self._is_past_plan:
-            return True
+    def _may_have_missed_last_step(self) -> bool:
+        if not self._has_completed_pass:  # The script has left its loop by itself.
+            return False
         # A script that derives its step from the number of batches falls behind when its steps are divided.
         accumulation = self.session.accumulation
-        return not has_saved and accumulation is not None and accumulation.num_spare_batches > 0
+        lacks_batches = accumulation is not None and accumulation.num_spare_batches > 0
+        return self.session.budget.num_left > 0 or (lacks_batches and self._position.counts_recipe_steps)
 
     def remove(self) -> None:
         """Disconnect and remove all hooks."""
@@ -478,7 +449,7 @@ class AttachedTraining:
         if isinstance(self._error, IncompleteResultError):  # The loop has ended, so no batch is left to raise it.
             raise self._error
         self._release_step()
-        self._saved_after = self._num_trained if self._after_run is None else 0
+        self._saves.saved_after = self._num_trained if self._after_run is None else 0
         if self._after_run is not None:
             self._after_run.has_saved = self.member.holds_global
 
@@ -486,23 +457,15 @@ class AttachedTraining:
     def _before_state_dict(self, *_: object) -> None:
         """Notice a save that ``LoopOutputs`` does not see, such as one with ``safetensors.torch.save_file``."""
         self._release_step()
-        if is_unguarded():
-            return
-        if self.num_updates not in self._read_steps:
-            self._read_steps.append(self.num_updates)
-        # A moving average reads the weights at every step.
-        if self.num_updates - 1 in self._read_steps and not self.is_between_passes:
-            return
-        if self.member.holds_global or self.outputs.guard.has_stopped_with_global:
-            self._copied_after = self._saved_after = 0
-        else:
-            self._copied_after = self._num_trained
+        if not is_unguarded():
+            is_global = self.member.holds_global or self.outputs.guard.has_stopped_with_global
+            self._saves.record_state_dict(
+                self.num_updates, self._num_trained, is_between_passes=self.is_between_passes, is_global=is_global
+            )
 
     def _result(self) -> Result:
         self._before_save()
-        self._copied_after = 0  # The guard records this save.
-        self._has_saved_at_batch = True
-        self._model_save_steps.add(self.num_updates)
+        self._saves.record_model_save(is_within_pass=not (self.is_between_passes or self._is_last_batch))
         return self.member.result()._replace(num_steps=self._num_trained)
 
     def _announce(self, length: Length) -> None:
@@ -548,7 +511,7 @@ class AttachedTraining:
         counts_steps = self._position.counts_recipe_steps or self._num_passes > self.contract.planned_passes
         is_far_from_save = self._takes_last_steps and not session.budget.has_only_reserve_left
         if self._after_run and self._accelerator.sync_gradients and (counts_steps or is_far_from_save):
-            self._after_run.after_extra_step(self.contract.planned_updates - self.num_updates)
+            self._after_run.after_extra_step(session.budget.num_left)
         if not self.is_open:
             return
         self._mark_trained()
@@ -613,18 +576,27 @@ class AttachedTraining:
     def _may_save_in_last_steps(self) -> bool:
         """Return whether a run by epochs has ended before a step at which the script may save its model.
 
-        A slow or restarted loop can have many steps left, so it takes them only for a save that it is known to make.
+        A slow or restarted loop can have many steps left, so it takes them only if it has saved by its count of steps.
         If the run's batch is larger than the script's, all learners would have to, which would undo their speedup.
         """
-        # The budget of a loop that accumulates by hand counts batches.
-        if not (self._position.is_by_epochs and self.session.observed.num_by_hand == 1):
+        if not self._position.is_by_epochs:
             return False
-        has_script_steps = self._position.num_run_steps >= (1 - LENGTH_TOLERANCE) * self._num_script_steps
-        lacks_last_save = has_script_steps and self._divides_batch and self._is_last_save_ahead()
-        is_worthwhile = self.session.budget.has_only_reserve_left or lacks_last_save
-        return any(gather_object([self._saves_within_passes and is_worthwhile]))  # rank 0 may save alone
+        budget = self.session.budget
+        has_script_steps = self._position.num_run_steps >= (1 - LENGTH_TOLERANCE) * budget.num_steps
+        is_worthwhile = budget.has_only_reserve_left or (has_script_steps and self._divides_batch)
+        return any(gather_object([self._saves.saves_within_passes and is_worthwhile]))  # rank 0 may save alone
+
+    def _count_steps_by_hand(self) -> None:
+        """Convert the budget of a run by epochs, which counts each batch that the loop accumulates by hand."""
+        session, num_passes = self.session, self.contract.planned_passes
+        if self._position.is_by_epochs and session.observed.num_by_hand > 1:
+            per_pass = self.contract.planned_updates / num_passes / session.observed.num_by_hand
+            # The script may or may not step at the end of a pass. Alone, it has taken all of its steps either way.
+            num_steps = num_passes * (math.ceil(per_pass) if self.member.has_peers() else math.floor(per_pass))
+            session.budget = StepBudget(num_steps, self.num_updates)
 
     def _finish(self) -> None:
+        self._count_steps_by_hand()
         with Hooks() as cleanup:
             cleanup.callback(self.session.close)
             self.session.finish()
