@@ -147,7 +147,8 @@ class LearnerStatus(Struct, kw_only=True):
     tokens_overwritten: Annotated[int, _help("Lost tokens whose progress a merged fragment overwrote.")] = 0
     tokens_lost_by_reason: dict[str, int] = field(default_factory=dict)  # by the value of a `DiscardReason`
     restarts: Annotated[int, _help("Restarts of the learner.")] = 0
-    has_missed_steps: bool = False  # The run went on between its graceful exit and its return.
+    has_missed_steps: bool = False  # The run went on between the end of one of its processes and the next.
+    missed_steps: int = 0  # It went on for this many global steps.
     updates_late: Annotated[int, _help("Updates that missed their merge and were sent again.")] = 0
     updates_refused: Annotated[int, _help("Updates rejected as invalid or faulty.")] = 0
     resets: Annotated[int, _help("Resets to the global parameters because of a fault.")] = 0

@@ -278,8 +278,8 @@ class RunCoordinator:
         if decision.saved and decision.accounted:
             hello = replace(hello, incarnation=decision.saved.incarnation)
             logger.info("[syncer] Learner %d brings unmerged steps from its checkpoint.", learner_id)
-        if account.has_ended and account.steps and self.view.phase is RunPhase.TRAINING:
-            account.has_missed_steps |= self.outer_step > account.global_step + self.run_spec.config.sync_every
+        if (account.has_ended or not hello.global_step) and self.view.phase is RunPhase.TRAINING:
+            account.skip_to(self.outer_step, self.run_spec.config.sync_every)
         tokens_lost = account.begin(hello)
         if self.view.phase is RunPhase.FINISHED:  # it only fetches the final parameters
             self.ledger.end()

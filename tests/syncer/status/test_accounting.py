@@ -209,6 +209,15 @@ def test_summary_says_when_losses_left_the_run_short(steps, trained, is_short):
     assert any("fewer tokens than planned" in line for line in lines) == is_short
 
 
+@pytest.mark.parametrize(("returns_at", "expected"), [([14], 0), ([15], 5), ([15, 15], 5), ([15, 30], 20)])
+def test_steps_between_two_processes_are_counted_once(returns_at, expected):
+    account = Account(0, steps=10, global_step=10)
+    for outer_step in returns_at:
+        account.skip_to(outer_step, num_tolerated=4)
+    row = Account(**account.save()).status("training", "", 0.0)
+    assert (row.missed_steps, row.has_missed_steps) == (expected, expected > 0)
+
+
 @pytest.mark.parametrize("num_merged", [2.5, 3.5])
 def test_rounding_leaves_no_token_pending_after_the_end(num_merged):
     account = Account(0, incarnation="a", has_ended=True, trained={"a": 7}, merged={"a": num_merged})

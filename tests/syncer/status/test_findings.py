@@ -4,6 +4,7 @@ import time
 from dataclasses import replace
 from html import escape
 
+import msgspec
 import pytest
 from support.tapes import lines
 from typer.testing import CliRunner
@@ -169,6 +170,23 @@ def test_lost_reader_leaves_out_data_only_if_it_had_epochs_left(step, changes, e
 def test_short_run_is_incomplete_if_it_has_lost_a_learner(changes, state, expected):
     status = status_of(**changes)
     status.learners[0].state, status.learners[1].state = "left", state
+    assert is_incomplete(status) == expected
+
+
+@pytest.mark.parametrize(
+    ("row", "tokens_planned", "expected"),
+    [
+        ({"has_missed_steps": True, "missed_steps": 6}, 4400, True),
+        ({"has_missed_steps": True, "missed_steps": 5}, 4400, False),
+        ({"has_missed_steps": True, "missed_steps": 6}, 4200, False),
+        ({"state": "absent", "global_step": 94}, 4400, True),
+        ({"state": "absent", "global_step": 95}, 4400, False),
+        ({"state": "left", "global_step": 50}, 4400, False),
+    ],
+)
+def test_site_that_counts_its_own_epochs_must_not_be_absent_for_long(row, tokens_planned, expected):
+    status = status_of(outer_step=100, total_steps=100, tokens_planned=tokens_planned)
+    status.learners[1] = msgspec.structs.replace(status.learners[1], **row)
     assert is_incomplete(status) == expected
 
 

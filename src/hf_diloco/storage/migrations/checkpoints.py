@@ -100,6 +100,13 @@ def _forget_traits_of_stages(meta: Record) -> None:
     hello["traits"] = [trait for trait in hello.get("traits", ()) if trait[0] not in kinds]
 
 
+def _count_missed_steps(meta: Record) -> None:
+    """Count one step for a learner that has missed an unknown number."""
+    for account in meta["facts"]["accounts"]:
+        if "has_missed_steps" in account:
+            account["num_missed_steps"] = int(account.pop("has_missed_steps"))
+
+
 STEPS = (
     Step(1, _convert_first_checkpoints),
     Step(3, _list_gone_learners),
@@ -111,5 +118,6 @@ STEPS = (
     Step(13, convert_file_lists_of_checkpoint),
     Step(13, count_skipped_rows),
     Step(13, _forget_traits_of_stages),
+    Step(13, _count_missed_steps),
     Step(13, add_recipe),
 )

@@ -85,7 +85,7 @@ class Account:
     trained_examples: dict[str, int] = field(default_factory=dict)
     merged_examples: dict[str, float] = field(default_factory=dict)
     dropped_examples: dict[str, int] = field(default_factory=dict)
-    has_missed_steps: bool = False
+    num_missed_steps: int = 0  # The run took these while the learner had no process.
     learning_rate: float | None = field(default=None, init=False)
     paused_seconds: float = field(default=0.0, init=False)  # time that the process spent on synchronization
     late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # time and reason of the last late update
@@ -108,6 +108,12 @@ class Account:
         self.host = hello.host
         self.connect(hello.incarnation)
         return max(self.tokens_lost - lost_before, 0)
+
+    def skip_to(self, outer_step: int, num_tolerated: int) -> None:
+        """Count the steps that the run has taken since the learner's previous process made its last report."""
+        if self.steps and outer_step > self.global_step + num_tolerated:
+            self.num_missed_steps += outer_step - self.global_step
+            self.global_step = outer_step
 
     def connect(self, process: str) -> None:
         """Make a process the latest one. The unmerged tokens of any other are lost."""
@@ -271,7 +277,8 @@ class Account:
             tokens_overwritten=sum(self.overwritten.values()),
             tokens_lost_by_reason=self.tokens_lost_by_reason(),
             restarts=len({*self.trained, self.incarnation}) - 1 - self.num_resumes,
-            has_missed_steps=self.has_missed_steps,
+            has_missed_steps=self.num_missed_steps > 0,
+            missed_steps=self.num_missed_steps,
             updates_late=self.num_late,
             updates_refused=self.num_refused,
             resets=self.num_resets,

@@ -37,6 +37,11 @@ def _was_lost(row: LearnerStatus, status: Status) -> bool:
     return counts_own_epochs and has_failed(row) and is_behind
 
 
+def was_long_absent(row: LearnerStatus, status: Status) -> bool:
+    """Return whether a learner had no process for a clear share of the run's steps."""
+    return row.missed_steps > LENGTH_TOLERANCE * status.outer_step or _was_lost(row, status)
+
+
 def has_failed(row: LearnerStatus) -> bool:
     """Return whether a learner was evicted, or is absent although it had yet to finish."""
     return row.evicted or (row.state == "absent" and not row.finished)

@@ -8,7 +8,7 @@ from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.storage.resume_command import RunCommands
 from hf_diloco.storage.status_file import Status
-from hf_diloco.syncer.status.findings import has_failed, left_out_lines, unread_partitions
+from hf_diloco.syncer.status.findings import has_failed, left_out_lines, unread_partitions, was_long_absent
 from hf_diloco.syncer.status.scores import has_stopped_improving, saved_by_script, selected_score
 
 # Losses below this share of the planned tokens do not explain a shortfall.
@@ -119,7 +119,8 @@ def _was_cut_short(status: Status) -> bool:
     num_lost = _num_lost_by_failures(status)
     has_lost_work = num_lost > LENGTH_TOLERANCE * (status.tokens.merged + status.tokens.lost)
     if not shortfall.has_ended_early:
-        return has_lost_work and shortfall.share > LENGTH_TOLERANCE
+        has_missed_data = any(was_long_absent(row, status) for row in status.learners)
+        return (has_lost_work or has_missed_data) and shortfall.share > LENGTH_TOLERANCE
     has_lost_learner = any(map(has_failed, status.learners))
     if has_lost_learner and status.total_epochs and any(dataset.num_unread for dataset in status.coverage):
         return True
