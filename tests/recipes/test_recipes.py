@@ -35,6 +35,7 @@ SEEDS = {
     "a machine has another token budget": 2643,
     "a loop without accumulation has steps to spare": 9,
     "a small loop that accumulates by hand reports first, and the batch is stated": 246,
+    "the first leases of a slow loop that accumulates by hand have one batch": 960070,
 }
 NUM_REMEDY_CASES = 28
 

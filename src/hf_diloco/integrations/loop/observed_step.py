@@ -24,7 +24,7 @@ class ObservedStep:
         self.is_divided = False
         self._accelerator = accelerator
         self._member = member
-        self._is_late = member.learner.global_step > 0
+        self._may_be_cut = member.learner.global_step > 0
         self._is_known = self._uses_accumulate = self._is_out_of_step = False
         # An optimizer reports a skipped step until its next one, so the batches between the two cannot be counted.
         self._follows_skip = False
@@ -68,13 +68,14 @@ class ObservedStep:
         """Take the accumulation from the first two updates, or from two later ones that agree.
 
         ``if step % n == 0`` makes the first update a short one. A loop that joins late or resumes may also begin near
-        the end of its pass, which cuts one update in two.
+        the end of its pass, which cuts one update in two. So does the end of a slow learner's first lease.
         """
         is_at_end = self._accelerator.gradient_state.end_of_dataloader
         self._num_updates += 1
         if self._num_updates <= 2:
             self.num_by_hand = max(self.num_by_hand, count)
-        if not self._is_late:
+        self._may_be_cut |= is_at_end and self._num_updates == 2 and self.num_by_hand == 1 and not self._uses_accumulate
+        if not self._may_be_cut:
             self._is_known = self._num_updates == 2
         elif self._num_updates > 2 and count == self._previous_count and not is_at_end:
             self.num_by_hand = count
