@@ -18,13 +18,13 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from transformers import EarlyStoppingCallback, Trainer, TrainerState, TrainingArguments
+from transformers import EarlyStoppingCallback, Trainer, TrainerState
 from transformers.trainer_utils import IntervalStrategy
 
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import temporarily
 from hf_diloco.integrations.shared.scores import FinalLoss, current_score, current_weights, finite
-from hf_diloco.integrations.trainer.saving.best_checkpoint import BestCheckpoint, keeps_best, with_metric
+from hf_diloco.integrations.trainer.saving.best_checkpoint import BestCheckpoint, keeps_best, metric_cost, with_metric
 from hf_diloco.integrations.trainer.saving.checkpoints import keep_best
 from hf_diloco.integrations.trainer.saving.directories import read_state
 from hf_diloco.integrations.trainer.stage import EvaluationStage, metric_name
@@ -128,7 +128,7 @@ class Evaluations:
             _without_early_stopping(trainer),
         ):
             metric = finite(trainer.evaluate().get(f"eval_{metric_name(trainer.args)}"))
-            return None if metric is None else _score(trainer.args, metric)
+            return None if metric is None else metric_cost(trainer.args, metric)
         return None
 
     def end(self, member: Membership) -> None:
@@ -150,7 +150,7 @@ class Evaluations:
         if state.best_model_checkpoint and not _is_best_saved(state):
             # A checkpoint becomes the best one when it is saved, so it records its own metric.
             metric = read_state(Path(state.best_model_checkpoint)).get("best_metric")
-        return _score(self._trainer.args, metric) if metric is not None else None
+        return metric_cost(self._trainer.args, metric) if metric is not None else None
 
     def before_callbacks(self, member: Membership) -> None:
         """Note the trained weights before an event that precedes an evaluation, in which a callback may swap them."""
@@ -261,7 +261,7 @@ class Evaluations:
             return None
         if (loss := found.loss) is None:
             return None
-        score = loss if found.value is None else _score(trainer.args, found.value)
+        score = loss if found.value is None else metric_cost(trainer.args, found.value)
         if keeps_best(trainer.args) and member.learner.is_best(score):
             keep_best(trainer)
         self._report(member, found)
@@ -308,10 +308,6 @@ class Evaluations:
 def _is_best_saved(state: TrainerState) -> bool:
     """Return whether the best evaluation has a checkpoint. With ``save_steps > eval_steps``, it may not."""
     return Path(state.best_model_checkpoint or "").name == f"checkpoint-{state.best_global_step}"
-
-
-def _score(args: TrainingArguments, metric: float) -> float:
-    return float(-metric if args.greater_is_better else metric)
 
 
 def _without_early_stopping(trainer: Trainer) -> contextlib.AbstractContextManager[None]:

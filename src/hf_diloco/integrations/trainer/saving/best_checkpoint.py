@@ -48,6 +48,11 @@ def with_metric(score: Score, args: TrainingArguments, value: Any) -> Score:
     return score._replace(metric=metric_name(args), value=finite(value), greater_is_better=bool(args.greater_is_better))
 
 
+def metric_cost(args: TrainingArguments, metric: float) -> float:
+    """Return a value of that metric with the sign that makes lower values better."""
+    return float(-metric if args.greater_is_better else metric)
+
+
 class BestCheckpoint:
     """Follows the best checkpoint during one ``train()`` call. Call its methods on all ranks.
 
@@ -115,7 +120,7 @@ class BestCheckpoint:
     def _must_load(self, better: BestModel, member: Membership) -> bool:
         args, metric = self._trainer.args, self._trainer.state.best_metric
         # With save_steps > eval_steps, the script has chosen not to keep some of its own models.
-        is_own = metric is not None and better.cost == (-metric if args.greater_is_better else metric)
+        is_own = metric is not None and better.cost == metric_cost(args, metric)
         if is_own or not member.holds_global:  # A run that continues has no result yet.
             return False
         # Without a digest, it is the final model, which this script has evaluated too, or its holder is uploading it.
