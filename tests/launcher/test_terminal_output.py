@@ -126,13 +126,17 @@ def test_local_save_is_no_plain_success(output_of):
 def test_run_fails_if_all_learners_have_missed_their_last_save(output_of, monkeypatch):
     def miss_and_stop(self):
         self.directory.logs.mkdir(exist_ok=True)
-        SaveMarkers(self._saved_marker).mark_missed("key")
+        SaveMarkers(self._saved_marker).mark_missed("key", "it saved too early.")
         stop_all(self)
 
-    results, stop_all = [], local.LocalRun.stop_all
+    def record_and_summarize(self, result, seconds):
+        results.append(result)
+        summarize(self, result, seconds)
+
+    results, stop_all, summarize = [], local.LocalRun.stop_all, local.LocalRun._summarize
     monkeypatch.setattr(local.LocalRun, "stop_all", miss_and_stop)
-    monkeypatch.setattr(local.LocalRun, "_summarize", lambda self, result, seconds: results.append(result))
-    assert "also save after the loop" in " ".join(output_of(World(60, 2)).split())
+    monkeypatch.setattr(local.LocalRun, "_summarize", record_and_summarize)
+    assert output_of(World(60, 2)).splitlines()[-2] == "The run failed, because it saved too early."
     assert [(result.finished, result.ok) for result in results] == [(True, False)]
 
 

@@ -122,14 +122,7 @@ class LocalRun(Supervisor):
     def stop_all(self) -> None:
         """Stop all processes, and check that one of the scripts has saved the final model if others have missed it."""
         super().stop_all()
-        if SaveMarkers(self._saved_marker).take_missed():
-            self.lacks_outputs = True
-            self.reporter.message(
-                "The script saves its model by its count of steps, but the run was complete before any learner's count "
-                "reached its end. Use RUN_DIR/model, which has the final model. To get that from the script, also save "
-                "after the loop.",
-                "red",
-            )
+        self.missed_save = SaveMarkers(self._saved_marker).take_problem()
 
     def describe_learners(self) -> str:
         """Describe the learners' processes and devices."""

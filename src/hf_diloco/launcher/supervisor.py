@@ -59,7 +59,8 @@ class Supervisor(abc.ABC):
     ) -> None:
         self.directory = directory
         self.notices = Notices(directory.tape)
-        self.lacks_outputs = False  # The scripts have not saved their results, or a backend could not fetch them.
+        self.lacks_outputs = False  # A backend could not fetch the files that the scripts wrote.
+        self.missed_save = ""  # Why none of the scripts has saved the final model, if a backend knows that.
         self.reporter: Reporter = LogReporter()
         self.syncer: Worker | None = None
         self.shards: list[Worker] = []  # from shard 1; the syncer itself is shard 0
@@ -374,6 +375,7 @@ class Supervisor(abc.ABC):
                 failed_syncers[index] = worker.exit_code or 0
         # If a syncer process has already exited, a learner may be unable to stop cleanly.
         lost_syncer = not finished and not all(worker.was_stopped for worker in self._syncers())
+        lacks_results = self.lacks_outputs or bool(self.missed_save)
         return RunResult(
             finished=finished,
             failed_learners={
@@ -386,7 +388,7 @@ class Supervisor(abc.ABC):
             model_dir=self.directory.model if self.directory.model.is_dir() else None,
             local_saves=tuple(dict.fromkeys(path for one in self.learners for path in one.process.local_saves())),
             resumable=not finished and self.directory.has_checkpoints,
-            is_incomplete=finished and (self.lacks_outputs or is_incomplete(self.directory.load_status())),
+            is_incomplete=finished and (lacks_results or is_incomplete(self.directory.load_status())),
         )
 
     def _summarize(self, result: RunResult, seconds: float) -> None:
@@ -412,6 +414,8 @@ class Supervisor(abc.ABC):
             worker = self.learners_by_id[learner_id]
             lines.append(f"Learner {learner_id} failed: {meaning(code)}. See {worker.process.log}")
             lines += [f"  {line}" for line in worker.explain_failure()]
+        if self.missed_save:
+            lines.append(f"The run failed, because {self.missed_save}")
         is_as_requested = result.ok or (self._num_stop_requests > 0 and not has_failures)
         style = "green" if result.ok and not warnings else "yellow" if is_as_requested else "red"
         self.reporter.message(

@@ -195,8 +195,8 @@ def test_launcher_fails_only_if_no_learner_has_made_the_last_save(late_loop, mon
     training.after_script()
     if has_other_saved:
         markers.mark_saved(training.member.learner.run_key)
-    assert markers.take_missed() != has_other_saved
-    assert not markers.take_missed()
+    assert (f"in {tmp_path / 'out'} was after 9 of its 10 steps" in markers.take_problem()) != has_other_saved
+    assert not markers.take_problem()
 
 
 def test_late_loop_leaves_its_last_save_to_a_learner_in_the_same_directory(late_loop, monkeypatch):

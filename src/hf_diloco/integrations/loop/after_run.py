@@ -140,10 +140,10 @@ class AfterRun:
         if self._markers is not None and self.has_saved:
             self._markers.mark_saved(self._run_key)
 
-    def leave_save_to_others(self) -> bool:
+    def leave_save_to_others(self, problem: str) -> bool:
         """Return whether the launcher will check that another learner has made the save that this one has missed."""
         if self._markers is not None:
-            self._markers.mark_missed(self._run_key)
+            self._markers.mark_missed(self._run_key, problem)
         return self._markers is not None
 
     def _is_result_saved(self) -> bool:

@@ -53,17 +53,18 @@ class ScriptSaves:
         else:
             return None
         return (
-            f"the script stopped early and {what}. Use the global model, which goes to RUN_DIR/model. To save it in "
-            "the script, call accelerator.end_training() after the loop, before you load or save any weights, or put "
-            "the loop inside `with DiLoCo(...)`."
+            f"the script stopped early and {what}. Use the global model, which goes to RUN_DIR/model when the run ends "
+            "or is stopped. To save it in the script, call accelerator.end_training() after the loop, before you load "
+            "or save any weights, or put the loop inside `with DiLoCo(...)`."
         )
 
-    def describe_stale_result(self, num_trained: int) -> str | None:
+    def describe_stale_result(self, num_trained: int, save: LocalSave | None) -> str | None:
         """Explain a save from the middle of the run, if the loop would have saved again at the steps that it lacks."""
         if not (self._model_saved_after and self.saves_within_passes):
             return None
+        where = f" in {save.directory}" if save else ""
         return (
             "the script saves its model by its count of steps, but the run was complete before that count reached its "
-            f"end. Its last save was after {self._model_saved_after} of its {num_trained} steps. Use RUN_DIR/model, "
-            "which has the final model. To get that from the script, also save after the loop."
+            f"end. Its last save{where} was after {self._model_saved_after} of its {num_trained} steps. "
+            "Use RUN_DIR/model, which has the final model. To get that from the script, also save after the loop."
         )

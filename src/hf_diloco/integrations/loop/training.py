@@ -413,9 +413,9 @@ class AttachedTraining:
         return None
 
     def _check_last_save(self, after_run: AfterRun) -> str | None:
-        is_short = self._may_have_missed_last_step()
-        if is_short and (problem := self._saves.describe_stale_result(self._num_trained)):
-            return None if after_run.leave_save_to_others() else problem
+        is_short, last_save = self._may_have_missed_last_step(), self.outputs.guard.local_save
+        if is_short and (problem := self._saves.describe_stale_result(self._num_trained, last_save)):
+            return None if after_run.leave_save_to_others(problem) else problem
         after_run.after_script()
         # A loop that has not reached its last step has not made its final save, even if it has saved a checkpoint.
         may_lack_save = not self._is_past_plan or (is_short and not after_run.has_saved)
