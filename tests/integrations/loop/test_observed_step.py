@@ -9,13 +9,14 @@ from hf_diloco.integrations.loop.observed_step import ObservedStep
 pytestmark = pytest.mark.fast
 
 
-def observe(batches, *, global_step=0, declared=1, uses_accumulate=False):
+def observe(batches, *, global_step=0, declared=1, uses_accumulate=False, epoch_size=3):
     """Return the reports after batches with no step (.), a step (s), a pass's last step (e) or a skipped one (x)."""
     reports = []
     state = SimpleNamespace(end_of_dataloader=False)
     accelerator = SimpleNamespace(gradient_accumulation_steps=declared, gradient_state=state, step=int(uses_accumulate))
     learner = SimpleNamespace(global_step=global_step, record_observed_step=lambda *report: reports.append(report))
-    observed = ObservedStep(accelerator, SimpleNamespace(learner=learner, position=SimpleNamespace()))
+    feed = SimpleNamespace(spec=SimpleNamespace(epoch_size=epoch_size, step_size=1))
+    observed = ObservedStep(accelerator, SimpleNamespace(learner=learner, feed=feed, position=SimpleNamespace()))
     was_skipped = False
     for batch in batches:
         state.end_of_dataloader = batch == "e"
@@ -34,6 +35,8 @@ def observe(batches, *, global_step=0, declared=1, uses_accumulate=False):
         ("ss", {}, [(1, True)]),
         ("ses.s.s", {}, [(2, True)]),
         ("sess", {}, [(1, True)]),
+        ("se", {}, []),
+        ("se", {"epoch_size": 2}, [(1, True)]),
         ("se", {"uses_accumulate": True}, [(1, False)]),
         ("ss", {"uses_accumulate": True}, [(1, False)]),
         ("...s...s", {"declared": 4, "uses_accumulate": True}, [(1, False)]),

@@ -74,7 +74,8 @@ class ObservedStep:
         self._num_updates += 1
         if self._num_updates <= 2:
             self.num_by_hand = max(self.num_by_hand, count)
-        self._may_be_cut |= is_at_end and self._num_updates == 2 and self.num_by_hand == 1 and not self._uses_accumulate
+        if self._num_updates == 2 and self.num_by_hand == 1 and not self._uses_accumulate:
+            self._may_be_cut |= is_at_end and self._has_longer_epoch()
         if not self._may_be_cut:
             self._is_known = self._num_updates == 2
         elif self._num_updates > 2 and count == self._previous_count and not is_at_end:
@@ -86,6 +87,11 @@ class ObservedStep:
         self._is_known |= self._num_updates == _MAX_OBSERVED_UPDATES
         if self._is_known:
             self._report()
+
+    def _has_longer_epoch(self) -> bool:
+        """Return whether the syncer leases an epoch that cannot have ended after two steps."""
+        spec = self._member.feed.spec if self._member.feed else None
+        return spec is not None and (spec.epoch_size or 0) > 2 * spec.step_size
 
     def _report(self) -> None:
         counts_by_itself = self._is_out_of_step or self.num_by_hand > 1 or not self._uses_accumulate
