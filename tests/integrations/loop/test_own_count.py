@@ -108,7 +108,7 @@ def prepare(accelerator, run, num_batches):
 def late_loop(run, accelerator, monkeypatch, tmp_path):
     """Return a function that runs a loop of 40 steps, of which only 10 are left. It saves at intervals and its end."""
 
-    def train(interval, growth, recipe_learners=1, num_by_hand=1):
+    def train(interval, growth, recipe_learners=1, num_by_hand=1, writes_file=False):
         def steps(own, model, optimizer, loader):
             for number, batch in enumerate(loader, 1):
                 own.backward(model(batch).square().mean())
@@ -128,7 +128,12 @@ def late_loop(run, accelerator, monkeypatch, tmp_path):
             if step == 9:
                 schedule = training.member.learner.schedule._replace(batch_growth=growth)
                 monkeypatch.setattr(type(training.member.learner), "schedule", schedule)
-            if step == 40 or (interval and step % interval == 0):
+            if step != 40 and (not interval or step % interval):
+                continue
+            if writes_file:
+                (tmp_path / "out").mkdir(exist_ok=True)
+                save_file(model.state_dict(), tmp_path / "out" / "model.safetensors")
+            else:
                 own.save_model(model, tmp_path / "out")
         assert_holds_global(shared_run, model)
         return own, model, training
@@ -170,6 +175,7 @@ def test_loop_fails_if_its_last_save_is_from_the_middle_of_the_run(
         (4, 1.05, {}, 40),
         (3, 1.05, {}, 40),
         (3, 1.05, {"num_by_hand": 2}, 40),
+        (3, 1.05, {"writes_file": True}, 40),
         (4, 1.15, {}, 10),
         (None, 1.05, {}, 10),
         (4, 1.0, {"recipe_learners": 2}, 10),
@@ -183,6 +189,15 @@ def test_late_loop_takes_its_other_steps_only_if_it_saves_by_its_count(
     saved = load_file(tmp_path / "out" / "model.safetensors") if interval else {}
     is_final = all(name in saved and torch.equal(saved[name], value) for name, value in model.state_dict().items())
     assert is_final == (num_steps == 40)
+
+
+@pytest.mark.parametrize(("interval", "fails"), [(3, True), (1, False)], ids=["save", "moving average"])
+def test_state_dict_within_a_pass_counts_as_a_save(late_loop, capsys, interval, fails):
+    *_, training = late_loop(interval, 2.0, writes_file=True)
+    if fails:
+        assert_rejected(capsys, training.after_script, "after 9 of its 10 steps")
+    else:
+        training.after_script()
 
 
 @pytest.mark.parametrize("has_other_saved", [False, True])

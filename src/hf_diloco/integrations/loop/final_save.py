@@ -14,33 +14,40 @@ class ScriptSaves:
 
     Attributes:
         saved_after: The time of its last save, if that was during the run, and otherwise 0.
-        saves_within_passes: Whether it has saved its model at a batch that was not the last of its pass.
     """
 
     def __init__(self) -> None:
         self.saved_after = 0
-        self.saves_within_passes = False
+        self._has_saved_within_pass = self._has_copied_within_pass = False
         self._model_saved_after = 0  # like `saved_after`, but without checkpoints
         self._copied_after = 0  # likewise, if it has since taken local parameters with `state_dict`
         self._read_steps: deque[int] = deque(maxlen=2)  # the latest ones of its count at which it has called that
+
+    @property
+    def saves_within_passes(self) -> bool:
+        """Whether the script has saved its model at a batch that was not the last of its pass."""
+        return self._has_saved_within_pass or self._has_copied_within_pass
 
     def record_model_save(self, *, is_within_pass: bool) -> None:
         """Record a save of the model that a ``SaveGuard`` sees, once :attr:`saved_after` has its time."""
         self._model_saved_after = self.saved_after
         self._copied_after = 0
-        self.saves_within_passes |= is_within_pass
+        self._has_saved_within_pass |= is_within_pass
 
-    def record_state_dict(self, step: int, num_trained: int, *, is_between_passes: bool, is_global: bool) -> None:
+    def record_state_dict(
+        self, step: int, num_trained: int, *, is_between_passes: bool, is_within_pass: bool, is_global: bool
+    ) -> None:
         """Record what may be another save, such as one with ``safetensors.torch.save_file``."""
         if step not in self._read_steps:
             self._read_steps.append(step)
         # A moving average reads the weights at every step.
         if step - 1 in self._read_steps and not is_between_passes:
-            return
-        if is_global:
+            self._has_copied_within_pass = False
+        elif is_global:
             self._copied_after = self._model_saved_after = self.saved_after = 0
         else:
             self._copied_after = num_trained
+            self._has_copied_within_pass |= is_within_pass
 
     def describe_local_result(self, num_trained: int, save: LocalSave | None) -> str | None:
         """Explain a save of local parameters at an early stop. One from an earlier step was chosen on purpose."""
@@ -60,11 +67,13 @@ class ScriptSaves:
 
     def describe_stale_result(self, num_trained: int, save: LocalSave | None) -> str | None:
         """Explain a save from the middle of the run, if the loop would have saved again at the steps that it lacks."""
-        if not (self._model_saved_after and self.saves_within_passes):
+        copied_after = self._copied_after if self._has_copied_within_pass else 0
+        saved_after = max(self._model_saved_after, copied_after)
+        if not (saved_after and self.saves_within_passes):
             return None
         where = f" in {save.directory}" if save else ""
         return (
             "the script saves its model by its count of steps, but the run was complete before that count reached its "
-            f"end. Its last save{where} was after {self._model_saved_after} of its {num_trained} steps. "
+            f"end. Its last save{where} was after {saved_after} of its {num_trained} steps. "
             "Use RUN_DIR/model, which has the final model. To get that from the script, also save after the loop."
         )

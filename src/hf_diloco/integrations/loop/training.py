@@ -212,6 +212,10 @@ class AttachedTraining:
         return self.is_after_run and self._finished_at < self.num_updates < self.contract.planned_updates
 
     @property
+    def _is_within_pass(self) -> bool:
+        return not (self.is_between_passes or self._is_last_batch)
+
+    @property
     def _has_switched_loaders(self) -> bool:
         """Whether the loop reads another dataloader instead of the training dataloader, rather than beside it."""
         return self.is_between_passes and any(loader not in self._companions for loader in self._reading)
@@ -458,14 +462,17 @@ class AttachedTraining:
         """Notice a save that ``LoopOutputs`` does not see, such as one with ``safetensors.torch.save_file``."""
         self._release_step()
         if not is_unguarded():
-            is_global = self.member.holds_global or self.outputs.guard.has_stopped_with_global
             self._saves.record_state_dict(
-                self.num_updates, self._num_trained, is_between_passes=self.is_between_passes, is_global=is_global
+                self.num_updates,
+                self._num_trained,
+                is_between_passes=self.is_between_passes,
+                is_within_pass=self._is_within_pass,
+                is_global=self.member.holds_global or self.outputs.guard.has_stopped_with_global,
             )
 
     def _result(self) -> Result:
         self._before_save()
-        self._saves.record_model_save(is_within_pass=not (self.is_between_passes or self._is_last_batch))
+        self._saves.record_model_save(is_within_pass=self._is_within_pass)
         return self.member.result()._replace(num_steps=self._num_trained)
 
     def _announce(self, length: Length) -> None:
