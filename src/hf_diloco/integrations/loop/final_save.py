@@ -71,9 +71,9 @@ class ScriptSaves:
         saved_after = max(self._model_saved_after, copied_after)
         if not (saved_after and self.saves_within_passes):
             return None
-        where = f" in {save.directory}" if save else ""
+        where = f" in {save.directory}" if save and save.num_steps == saved_after else ""
         return (
             "the script saves its model by its count of steps, but the run was complete before that count reached its "
-            f"end. Its last save{where} was after {saved_after} of its {num_trained} steps. "
+            f"end. A learner's last save{where} was after {saved_after} of its {num_trained} steps. "
             "Use RUN_DIR/model, which has the final model. To get that from the script, also save after the loop."
         )
