@@ -38,6 +38,15 @@ def test_pass_that_does_not_train_reads_all_examples(run, accelerator):
     assert len(script.loader) == num_batches
 
 
+def test_length_is_exact_after_a_late_pass_that_accumulates_by_hand(run, accelerator):
+    epochs(script := Script(accelerator(run())))
+    for number, batch in enumerate(script.loader, 1):
+        script.accelerator.backward(script.model(batch).square().mean())
+        if number % 2 == 0:
+            script.optimizer.step()
+    assert len(script.loader) == number == 2
+
+
 def test_optimizer_without_gradients_does_not_begin_a_later_stage(run, accelerator):
     script = Script(accelerator(run := run(), length={"num_epochs": 1}))
     averager = torch.optim.SGD([torch.zeros(1)])

@@ -108,10 +108,13 @@ def prepare(accelerator, run, num_batches):
 def late_loop(run, accelerator, monkeypatch, tmp_path):
     """Return a function that runs a loop of 40 steps, of which only 10 are left. It saves at intervals and its end."""
 
+    positions = []
+
     def train(interval, growth, recipe_learners=1, num_by_hand=1, writes_file=False):
         def steps(own, model, optimizer, loader):
             for number, batch in enumerate(loader, 1):
                 own.backward(model(batch).square().mean())
+                positions.append((number, len(loader)))
                 if number % num_by_hand == 0:
                     optimizer.step()
                     optimizer.zero_grad()
@@ -136,6 +139,8 @@ def late_loop(run, accelerator, monkeypatch, tmp_path):
             else:
                 own.save_model(model, tmp_path / "out")
         assert_holds_global(shared_run, model)
+        assert all(number <= length for number, length in positions)
+        assert positions[-1][0] == positions[-1][1], "the length is exact at the last batch"
         return own, model, training
 
     return train

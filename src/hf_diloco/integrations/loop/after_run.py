@@ -81,6 +81,7 @@ class AfterRun:
             if number < num_batches:
                 continue
             if budget.num_taken > num_taken and not self.has_later_stage:
+                set_pass_length(self._setup.dataloader, number)
                 self._setup.dataloader.end()
                 return
             set_pass_length(self._setup.dataloader, None)

@@ -270,7 +270,7 @@ class AttachedTraining:
             # This cannot wait for a save, which may be unseen, on one rank, or of weights that were copied before.
             self._is_at_possible_end = self.member.learner.merge_epochs(data.epoch + 1)
             self.session.exit_if_preempted()
-        for batch in self._batches_after_run(own_batches, is_new_pass=not number):
+        for batch in self._batches_after_run(own_batches, number):
             self._schedule.follow()  # a finite scheduler raises if it is stepped past its end
             self._companions = list(self._reading)
             number += 1
@@ -285,16 +285,23 @@ class AttachedTraining:
             return number >= len(self.dataloader)
         return bool(self.dataloader.end_of_dataloader)
 
-    def _batches_after_run(self, own_batches: OwnBatches, *, is_new_pass: bool) -> Iterator[Any]:
+    def _batches_after_run(self, own_batches: OwnBatches, num_served: int) -> Iterator[Any]:
         after_run = self._after_run
         if after_run is None:
             return
         num_extra_passes = self._num_passes - self.contract.planned_passes
         if self._takes_last_steps and self.session.budget.num_left > 0 and not after_run.keeps_average:
+            if self._position.is_by_epochs:  # The script may divide its position in the pass by this.
+                set_pass_length(self.dataloader, num_served + self._num_batches_until_last_step())
             yield from after_run.batches_until_last_step(own_batches, self.session)
         # A learner that received no data in the last epochs must not reread examples that others trained on.
-        elif is_new_pass and (num_extra_passes > 0 or not self.contract.starts_with_run):
+        elif not num_served and (num_extra_passes > 0 or not self.contract.starts_with_run):
             yield from after_run.batches(own_batches, self.session.budget, num_extra_passes)
+
+    def _num_batches_until_last_step(self) -> int:
+        observed = self.session.observed
+        num_declared = 1 if observed.is_divided else int(self._accelerator.gradient_accumulation_steps)
+        return self.session.budget.num_left * num_declared * observed.num_by_hand
 
     def backward(self, backward: Callable[[], Any], loss: Any) -> Any:
         """Run the script's backward pass and record its loss."""
