@@ -1,6 +1,7 @@
 """Tests for the rule that rejects updates and resets or excludes learners, with made-up norms and losses."""
 
 import random
+import statistics
 
 import pytest
 
@@ -22,6 +23,7 @@ class Rounds:
         self.has_new_optimizer = dict.fromkeys(self.merged_at, False)
         self.datasets = dict.fromkeys(self.merged_at, dataset)
         self.found_inflated = set()
+        self.rate = lambda who, step: 1.0  # The script has set it, and the norms follow it.
         self.step = 0
         self.actions, self.undecided, self.merged = [], [], []
         self.obeys = True
@@ -34,12 +36,14 @@ class Rounds:
             for who, merged_at in sorted(self.merged_at.items(), reverse=True):
                 steps = step - merged_at[index]
                 start = self.started_at[who]
+                rates = [self.rate(who, step - age) for age in range(steps)]
                 update = Update(
                     round=round_id, fragment_index=index, update_id=f"{who}-{start}/{step}", steps=steps, tokens=steps,
                     anchor=Version(1, merged_at[index]), wire_format="fp32", held_seconds=0.0, at_step=step - start,
                     has_new_optimizer=self.has_new_optimizer[who], found_summary_inflated=who in self.found_inflated,
+                    min_rate=min(rates), max_rate=max(rates),
                 )  # fmt: skip
-                norm = scale(who, step) * steps**0.75
+                norm = scale(who, step) * steps**0.75 * statistics.fmean(rates)
                 verdict = self.detector.classify(
                     who, update, norm, loss=loss(who, step), problem=problem(who), dataset=self.datasets[who]
                 )
@@ -233,6 +237,45 @@ def test_jump_of_all_learners_is_accepted(num_learners):
     rounds = Rounds(num_learners).run(20, lambda who, step: 1e3)
     assert rounds.measures == ([(0, "reset")] if num_learners == 1 else [])
     assert all(rounds.num_merged(who, after=50) == 10 for who in range(num_learners))
+
+
+def with_rates(num_learners, rate):
+    rounds = Rounds(num_learners, warm_up=0)
+    rounds.rate = rate
+    return rounds
+
+
+@pytest.mark.parametrize("num_learners", [1, 2, 3, 8])
+@pytest.mark.parametrize("lead", [0, 1, 3, 40])
+@pytest.mark.parametrize(("before", "after"), [(1e-3, 1), (1, 30), (1, 1e-3)])
+def test_learners_may_change_their_rates_at_different_steps(num_learners, lead, before, after):
+    def rate(who, step):
+        return after if step > (40 if who % 3 == 0 else 40 + lead) else before
+
+    rounds = with_rates(num_learners, rate).run(120)
+    assert (rounds.actions, rounds.undecided) == ([], [])
+
+
+def test_new_learner_with_a_higher_rate_than_the_last_round_is_merged():
+    rounds = with_rates(2, lambda who, step: 1 if who == 2 else 0.01).run(40)
+    assert not rounds.restart(2, has_new_optimizer=False).run(40).actions
+
+
+@pytest.mark.parametrize(("factor", "measures"), [(5, []), (7, EXCLUDED)])
+def test_twice_the_rate_allows_four_times_the_usual_ratio(factor, measures):
+    rounds = with_rates(4, lambda who, step: 1 if who == 1 else 0.5).run(40)
+    assert rounds.run(40, faulty(factor)).measures == measures
+
+
+@pytest.mark.parametrize("behind", [set(), {2, 3}, {0, 1, 2, 3}])
+def test_outlier_among_learners_with_the_same_rate_is_excluded(behind):
+    rounds = with_rates(4, lambda who, step: 0.01 if who in behind or step <= 20 else 1).run(40)
+    assert rounds.run(40, faulty(6)).measures == EXCLUDED
+
+
+def test_corrupted_update_is_not_merged_at_the_step_that_raises_the_rate():
+    rounds = with_rates(2, lambda who, step: 0.01 if step <= 40 or who == 0 else 1).run(40).run(1, faulty(100))
+    assert rounds.num_merged(1, after=40) == 0
 
 
 def test_learner_that_returns_with_old_steps_is_not_blamed():

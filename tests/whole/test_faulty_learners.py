@@ -99,6 +99,23 @@ def test_learner_that_leaves_is_reset_if_its_second_attempt_is_rejected(
 
 
 @pytest.mark.fast
+def test_fault_detector_learns_that_a_script_has_frozen_a_layer(tmp_path, monkeypatch):
+    world = World(tmp_path, num_fragments=1, sync_every=200)
+    updates = []
+    monkeypatch.setattr(FaultDetector, "classify", lambda _, who, update, *__, **___: updates.append(update))
+    learner = world.learner(0, steps=ENDLESS)
+    learner.join()
+    learner.step(tokens=1)
+    world.models[0][0].requires_grad_(False)
+    learner.step(tokens=1)
+    assert learner.drain("done", DEADLINE_SECONDS)
+    learner.leave("done")
+    world.syncer.stop()
+    world.join()
+    assert (updates[0].max_rate, updates[-1].min_rate ** 2) == pytest.approx((1, 18 / 58))
+
+
+@pytest.mark.fast
 def test_eviction_outlasts_a_restart_and_can_be_undone(tmp_path):
     world = RestartWorld(tmp_path, num_fragments=2, sync_every=4)
     path = world.directory.path

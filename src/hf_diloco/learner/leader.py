@@ -30,6 +30,7 @@ from hf_diloco.learner.joining import JoinTimeout, WaitLog, announce_join, check
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.learner.model.snapshots import Snapshot
 from hf_diloco.learner.optimizer.damped_rate import obstacle_of
+from hf_diloco.learner.optimizer.mean_rate import MeanRate
 from hf_diloco.learner.optimizer.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck
 from hf_diloco.learner.optimizer.step_scaling import largest_rate
 from hf_diloco.learner.origin import Origin
@@ -136,6 +137,7 @@ class Leader(Rank):
         self._exchange.file_lists = partial(file_lists, script.source) if script.source else None
         self._overwrite_check = OverwriteCheck(parameters.trainable)
         self._scaling.before_step = self._overwrite_check.before_step
+        self._mean_rate = MeanRate(parameters.stored.values(), script.optimizer)
         self._origin = Origin()
         self._final_wait = WaitLog(self.learner_id)
 
@@ -237,7 +239,13 @@ class Leader(Rank):
         if seen := self._overwrite_check.after_step():
             exchange.do_later(partial(self._check_overwrite, seen))
         damping = self._scaling.damping
-        rate = StepRate(self._scaling.learning_rate, self.script_rate.offer, damping.applied_factor, damping.obstacle)
+        rate = StepRate(
+            learning_rate=self._scaling.learning_rate,
+            offer=self.script_rate.offer,
+            damping_factor=damping.applied_factor,
+            damping_obstacle=damping.obstacle,
+            mean_rate=self._mean_rate.read() * self._scaling.limit_factor,
+        )
         exchange.step(loss, rate)
         self._watch_auxiliary()
         state.has_new_optimizer = self.optimizer_state.is_new

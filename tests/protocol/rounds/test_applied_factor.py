@@ -1,4 +1,4 @@
-"""Tests that an update has the mean damping factor of exactly the steps that it holds."""
+"""Tests that an update has the damping factor and the rates of exactly the steps that it holds."""
 
 from dataclasses import replace
 
@@ -39,9 +39,9 @@ class Learner:
     def _boundary(self):
         return self.state.record_executed(0, 0, [(operation, None) for operation in self.state.plan(9, 0.0)])
 
-    def train(self, *factors):
+    def train(self, *factors, mean_rate=1.0):
         for factor in factors:
-            self.state.step(None, 0.0, StepRate(damping_factor=factor))
+            self.state.step(None, 0.0, StepRate(damping_factor=factor, mean_rate=mean_rate))
             if self.state.counters.num_ended_steps - self.state.counters.steps > self._lag:
                 self.state.record_executed(1, 10, [])
 
@@ -78,6 +78,17 @@ def test_steps_during_a_merge_belong_to_the_next_update(learner):
     learner.receive(first)
     learner.train(0.5, 0.8)
     assert (first.rate_factor, learner.answer().rate_factor) == pytest.approx((0.75, 0.6))
+
+
+def test_update_has_the_rates_of_its_own_steps(learner):
+    found = []
+    for rates in ([0.1, 0.1], [0.1, 1.0, 0.5], [0.5]):
+        for rate in rates:
+            learner.train(1, mean_rate=rate)
+        update = learner.answer()
+        found.append((update.min_rate, update.max_rate))
+        learner.receive(update)
+    assert found == [(0.1, 0.1), (0.1, 1.0), (0.5, 0.5)]
 
 
 @pytest.mark.parametrize("fate", ["late", "rejected", "disconnected"])

@@ -48,6 +48,7 @@ class StepScaling:
         schedule: The latest schedule from the syncer, advanced by the steps since.
         learning_rate: The largest rate of the latest step, without the warm-up of a learner that joins late.
         script_rate: Limits a rate that the script sets itself.
+        limit_factor: The factor by which that has lowered the rates of the latest step.
         before_step: Is called before each step.
     """
 
@@ -58,7 +59,7 @@ class StepScaling:
         self.before_step: Callable[[], None] = lambda: None
         self._members = [_Member(one, DampedRate(one), RaisedBeta(one)) for one in members_of(optimizer) or [None]]
         self._hooks = ExitStack()
-        self._limit_factor = 1.0
+        self.limit_factor = 1.0
 
     @property
     def damping(self) -> DampedRate:
@@ -95,8 +96,8 @@ class StepScaling:
         optimizer = member.optimizer
         if member is self._members[0]:  # One optimizer stands for the schedule of all.
             self.before_step()
-            self._limit_factor = self._limit_of(optimizer)
-        if (factor := self.schedule.undamped_factor * self._limit_factor) != 1:
+            self.limit_factor = self._limit_of(optimizer)
+        if (factor := self.schedule.undamped_factor * self.limit_factor) != 1:
             _check_follows_factor(optimizer, factor)
             change_rates(optimizer, lambda rate: rate * factor)
         scheduled = largest_rate(optimizer)
@@ -112,10 +113,7 @@ class StepScaling:
         rate = largest_rate(optimizer)
         if rate is None:
             return 1.0
-        initial = getattr(unwrap_optimizer(optimizer), "defaults", {}).get("lr")
-        # A tensor is shared with the groups, so it does not keep the initial value.
-        unit = initial if isinstance(initial, float) and initial > 0 else 1.0
-        return self.script_rate.step(rate / unit, self.schedule.rate_limit)
+        return self.script_rate.step(rate / initial_rate(optimizer), self.schedule.rate_limit)
 
 
 def _check_follows_factor(optimizer: Any, factor: float) -> None:
@@ -127,13 +125,21 @@ def _check_follows_factor(optimizer: Any, factor: float) -> None:
         )
 
 
+def initial_rate(optimizer: Any) -> float:
+    """Return the rate that an optimizer was created with, or 1 if that is unknown or 0."""
+    initial = getattr(unwrap_optimizer(optimizer), "defaults", {}).get("lr")
+    # A tensor is shared with the groups, so it does not keep the initial value.
+    return initial if isinstance(initial, float) and initial > 0 else 1.0
+
+
 def largest_rate(optimizer: Any) -> float | None:
     """Return the largest rate that the script has set, or None if none can be read without waiting."""
     rates = scheduled_rates(optimizer)
-    return max((float(rate) for rate in rates if _is_reportable(rate)), default=None)
+    return max((float(rate) for rate in rates if is_readable(rate)), default=None)
 
 
-def _is_reportable(rate: Any) -> bool:
-    if torch.is_tensor(rate) and not rate.is_cpu:  # reading it would wait for the device
+def is_readable(rate: Any) -> bool:
+    """Return whether the rate of a parameter group is a finite number that can be read without waiting."""
+    if torch.is_tensor(rate) and not rate.is_cpu:
         return False
     return rate is not None and math.isfinite(rate)

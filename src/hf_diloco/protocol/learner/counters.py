@@ -22,6 +22,7 @@ class StepRate(NamedTuple):
     offer: float | None = None  # see `Progress.rate_offer`
     damping_factor: float = 1.0  # The optimizer has really applied this, whatever the schedule asked for.
     damping_obstacle: DampingObstacle | None = None
+    mean_rate: float = 1.0  # see learner/optimizer/mean_rate.py
 
 
 @dataclass
@@ -47,6 +48,7 @@ class Counters:
     # With several ranks or on an accelerator, a step is counted later, when its tokens are known.
     _uncounted_examples: list[int] = field(default_factory=list, init=False)
     _uncounted_deficits: list[float] = field(default_factory=list, init=False)
+    _last_steps: dict[float, int] = field(default_factory=dict, init=False)  # by mean rate, until they are merged
     _has_divided: bool = field(default=False, init=False)
     _rounded_off_examples: float = field(default=0.0, init=False)
 
@@ -73,6 +75,7 @@ class Counters:
         self._uncounted_examples.append(round(num_examples))
         self._rounded_off_examples = num_examples - round(num_examples)
         self._read = StepRead()
+        self._last_steps[self.rate.mean_rate] = self.num_ended_steps
 
     def count(self, num_steps: int, num_tokens: int) -> None:
         """Count the oldest steps that have ended, now that their tokens are known."""
@@ -88,6 +91,11 @@ class Counters:
         num_steps = self.steps - fragment.accounted_steps
         deficit = max(self.rate_deficit - fragment.accounted_rate_deficit, 0.0)
         return 1 - deficit / num_steps if num_steps else 1.0
+
+    def mean_rates(self, fragment: LocalFragment) -> list[float]:
+        """Return the mean rates of a fragment's unmerged steps, or the latest one if this process has taken none."""
+        rates = [rate for rate, step in self._last_steps.items() if step > fragment.accounted_steps]
+        return rates or [self.rate.mean_rate]
 
     def record_publication(self, message: ms.Publication, learner_id: int) -> None:
         """Record what a publication says about the run."""
@@ -116,6 +124,8 @@ class Counters:
             fragment.accounted_examples = self.examples
             fragment.accounted_rate_deficit = self.rate_deficit
             fragment.asked_at = None
+        merged_until = min(one.accounted_steps for one in fragments)
+        self._last_steps = {rate: step for rate, step in self._last_steps.items() if step > merged_until}
 
     def report(self, global_step: int, *, finished: bool) -> ms.Progress:
         """Return a progress message for the syncer."""

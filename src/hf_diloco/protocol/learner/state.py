@@ -643,6 +643,7 @@ class LearnerState:
         assert self.welcome is not None
         fragment = self.fragments[cut.ask.fragment_index]
         ask = cut.ask
+        mean_rates = self.counters.mean_rates(fragment)
         cut.update = ms.Update(
             round=ask.round,
             fragment_index=ask.fragment_index,
@@ -660,6 +661,8 @@ class LearnerState:
             asked_at=ask.asked_at,
             has_new_optimizer=self.has_new_optimizer,
             found_summary_inflated=self.found_summary_inflated,
+            min_rate=min(mean_rates),
+            max_rate=max(mean_rates),
         )
         fragment.last_sent = SentWork(ask.round, self.counters.work)
         return cut if cut.update.steps else fragment.encoded(None)

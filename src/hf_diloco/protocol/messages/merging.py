@@ -37,6 +37,9 @@ class Update(Stamped):
     asked_at: float | None = None  # The learner repeats that of the `Ask`.
     has_new_optimizer: bool = False  # This process started mid-run with neither optimizer state nor a summary.
     found_summary_inflated: bool = False  # It has refused the run's summary as far above its own gradients.
+    # The script has set rates in this range for the steps. See learner/optimizer/mean_rate.py.
+    min_rate: float = 1.0
+    max_rate: float = 1.0
 
 
 class UpdateRefused(Message):

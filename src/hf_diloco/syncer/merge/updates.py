@@ -133,6 +133,8 @@ class Updates:
             raise MessageError(f"an update cannot have {message.examples} examples")
         if not 0 < message.rate_factor <= 1:
             raise MessageError(f"an update cannot have a rate factor of {message.rate_factor}")
+        if not 0 < message.min_rate <= message.max_rate:
+            raise MessageError(f"an update cannot have rates from {message.min_rate} to {message.max_rate}")
         if not message.steps:
             return message, None
         loss = self._ledger.account(arrived.learner_id).loss

@@ -2,7 +2,7 @@
 
 An update is added to its round on arrival, before the others are known, so it is examined twice. On arrival, it is
 rejected if it is invalid, far larger than any update so far, or from a suspect. When its round closes, it is compared
-with the other updates of that round, which were trained at the same learning rate. That makes or clears suspects.
+with the other updates of that round. That makes or clears suspects.
 
 A process that has started mid-run or was reset is on *probation*. Its updates are also compared on arrival, with the
 last round of their fragment. A faulty machine thus gains nothing from a new id, and a healthy one is not delayed.
@@ -16,6 +16,9 @@ A process that starts mid-run and says that its optimizer is new is allowed more
 gradients at the start of a run shortens the other learners' steps. An optimizer that has this memory neither from a
 checkpoint nor from the run's summary can take steps that are several times as large. The same holds for the first
 readers of a new dataset, whose summary describes other data.
+
+A script may raise its rate or unfreeze layers at some epoch, which its learners reach at different times. Each update
+therefore states its rates, and is allowed more if they are higher than those with which it is compared.
 """
 
 import math
@@ -103,11 +106,12 @@ class _Standard(NamedTuple):
     witness_ids: set[int]
     # An update after a long absence includes steps from an earlier phase of training, which may have moved further.
     max_steps: int
+    rate: float
 
     def evidence_against(self, sample: _Sample) -> str:
         """Return why an update is an outlier, or an empty string."""
         ratio = sample.size.ratio(*self.sizes)
-        if ratio <= sample.outlier_ratio or sample.update.steps > self.max_steps:
+        if ratio <= sample.allowed_ratio(self.rate) or sample.update.steps > self.max_steps:
             return ""
         return f"its updates are {ratio:.1f} times as large as those of the other learners"
 
@@ -309,6 +313,14 @@ class _Sample(NamedTuple):
             return math.inf
         return _OUTLIER_RATIO_NEW_OPTIMIZER if self.update.has_new_optimizer or self.has_new_data else _OUTLIER_RATIO
 
+    def allowed_ratio(self, rate: float) -> float:
+        """Return how many times larger the update may be than one that was trained at ``rate``."""
+        # Adam's steps grow by more than the rate, because a layer that has hardly trained has consistent gradients.
+        return self.outlier_ratio * self.rise_over(rate) ** 2
+
+    def rise_over(self, rate: float) -> float:
+        return max(self.update.max_rate / rate, 1.0)
+
 
 def _first_step(update: Update) -> int:
     return max(update.at_step - update.steps, 0)
@@ -324,6 +336,7 @@ class FaultDetector:
         self._levels: dict[int, _Size] = {}  # by fragment, the usual size in its last round
         self._standards: dict[int, _Standard] = {}  # by fragment, for the learners on probation
         self._peaks: list[list[float]] = [[] for _ in range(num_fragments)]  # its two largest usual norms per step
+        self._peak_rates: dict[int, float] = {}  # by fragment, the highest rate that those norms are known to cover
         self._healthy: set[int] = set()  # the learners of the last round against which nothing is known
         self._allowance = _Allowance(_ALLOWANCE_INTERVALS * num_fragments)
         self._num_rounds = self._num_undecided = 0
@@ -463,7 +476,7 @@ class FaultDetector:
     def _compare_pair(self, index: int, pair: list[_Sample]) -> tuple[list[_Sample], tuple[int, int] | None]:
         """Break a tie with the history and the losses. Return the trusted updates, and the learners if undecided."""
         low, high = sorted(pair, key=lambda one: one.size.per_root)
-        if high.size.ratio(low.size) <= high.outlier_ratio:
+        if high.size.ratio(low.size) <= high.allowed_ratio(low.update.min_rate):
             return pair, None
         before = self._levels.get(index)
         has_grown = before and before.ratio(low.size) <= _OUTLIER_RATIO < high.size.ratio(before)
@@ -482,12 +495,14 @@ class FaultDetector:
         # learner's data trains, such as rare embeddings or experts.
         sizes = [level, self._levels.get(index, level), _median([level, *self._levels.values()])]
         max_steps = _CATCH_UP_FACTOR * max(self._sync_every, statistics.median_low(one.update.steps for one in samples))
-        standard = _Standard(sizes, {one.learner_id for one in witnesses}, max_steps)
+        rate = statistics.median_high(one.update.min_rate for one in witnesses)
+        standard = _Standard(sizes, {one.learner_id for one in witnesses}, max_steps, rate)
         first = witnesses[0]
         was_just_reset = first.record.num_resets and first.record.num_normal < len(self._peaks)
         # A jump is a change of the training itself if learners agree on it, or if a lone one repeats it after a reset.
         if len(witnesses) > 1 or not self._above_peak(first) or (was_just_reset and self._is_alone(first.record)):
             self._add_peaks(index, [statistics.median_high(map(self._norm_per_step, witnesses))])
+            self._peak_rates[index] = max(self._peak_rates.get(index, 0.0), rate)
             if not keeps_level:
                 self._levels[index] = level
             self._renew_standard(index, standard, witnesses)
@@ -560,6 +575,8 @@ class FaultDetector:
         if len(self._peaks[index]) < 2:
             return ""
         ratio = self._norm_per_step(sample) / max(peaks[-1] for peaks in self._peaks if peaks)
+        if index in self._peak_rates:
+            ratio /= sample.rise_over(self._peak_rates[index])
         if ratio <= _PEAK_RATIO or (ratio <= _PEAK_RATIO_ALONE and self._is_alone(sample.record)):
             return ""
         return f"its update of fragment {index} is at least {ratio:.3g} times the usual size"
