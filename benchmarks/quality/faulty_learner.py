@@ -24,6 +24,8 @@ from workloads.tasks import TASKS
 
 from hf_diloco import SyncerConfig
 from hf_diloco.core.fragments import Fragment
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.optimizer.mean_rate import MeanRate
 from hf_diloco.tools.simulate.virtual_network import Speed
 from hf_diloco.tools.simulate.virtual_run import VirtualRun
 
@@ -115,9 +117,14 @@ class Learner:
         self._num_steps = num_steps
         self._batch_size = setup.batch_sizes[learner_id]
         self._generator = torch.Generator().manual_seed(10 * seed + learner_id)
-        self._optimizer = torch.optim.AdamW(self.weights.values(), weight_decay=0.0, fused=True)
+        self._optimizer = torch.optim.AdamW(self.weights.values(), setup.lr, weight_decay=0.0, fused=True)
         self.optimizers = [self._optimizer]
         self.max_gradient_norm = 1.0
+        self._mean_rate = MeanRate(ModelParameters(self.model).stored.values(), self._optimizer)
+
+    @property
+    def mean_rate(self) -> float:
+        return self._mean_rate.read()
 
     def begin_step(self, global_step: int) -> None:
         total = self._num_steps

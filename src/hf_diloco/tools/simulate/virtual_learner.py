@@ -38,11 +38,11 @@ _POLLS_PER_NOTICE = 100
 class Model(Protocol):
     """Interface for a simulated learner's model. Fragments are flat fp32 vectors.
 
-    Some attributes are optional. ``loss`` is reported to the syncer after each step. Before each step, ``schedule`` is
-    set to the run's :class:`~hf_diloco.protocol.schedule.Schedule`, whose factors the model should apply, and
-    ``positions`` to the list of the step's examples, if the run distributes data. ``adapters`` names the tensors of an
-    adapter, and ``uses_muon`` declares that optimizer. ``step_spec`` describes its step, and ``is_untrained``
-    says that it trains from scratch.
+    Some attributes are optional. ``loss`` and ``mean_rate`` are reported to the syncer after each step. Before each
+    step, ``schedule`` is set to the run's :class:`~hf_diloco.protocol.schedule.Schedule`, whose factors the model
+    should apply, and ``positions`` to the list of the step's examples, if the run distributes data. ``adapters`` names
+    the tensors of an adapter, and ``uses_muon`` declares that optimizer. ``step_spec`` describes its step, and
+    ``is_untrained`` says that it trains from scratch.
 
     A model with a list of PyTorch ``optimizers`` and their ``weights`` by name starts and summarizes them as a real
     learner does. ``max_gradient_norm`` declares its clipping.
@@ -391,7 +391,8 @@ class VirtualLearner:
             step = self.hello.step
             self.state.counters.record_read(StepRead(round(self._batch_share * step.num_examples * step.num_by_hand)))
         applied: Schedule = getattr(self.model, "schedule", Schedule())
-        self._exchange.step(getattr(self.model, "loss", None), StepRate(damping_factor=applied.damping_factor))
+        rate = StepRate(damping_factor=applied.damping_factor, mean_rate=getattr(self.model, "mean_rate", 1.0))
+        self._exchange.step(getattr(self.model, "loss", None), rate)
         assert self._schedule is not None
         self._optimizer.step(self._schedule)
         self._boundary(steps=1, tokens=tokens)
