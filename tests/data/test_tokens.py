@@ -223,6 +223,16 @@ def test_copy_of_a_model_works_and_is_not_counted(duplicate):
     assert counter.end_step().tokens == 3
 
 
+def test_copy_of_a_model_keeps_the_hooks_of_the_script():
+    model = torch.nn.Identity()
+    earlier = model.register_forward_pre_hook(lambda _, inputs: inputs[0] + 1)
+    TokenCounter(model).attach()
+    model.register_forward_pre_hook(lambda _, args, kwargs: ((args[0] * 2,), kwargs), with_kwargs=True)
+    twin = copy.deepcopy(model)
+    earlier.remove()
+    assert (twin(torch.ones(1)).item(), model(torch.ones(1)).item()) == (4, 2)
+
+
 @pytest.mark.parametrize(("ids", "mask"), [("ids", "mask"), ("input_ids", "attention_mask")])
 def test_prompts_and_completions_are_counted(llama, ids, mask):
     batch = {f"prompt_{ids}": IDS, f"prompt_{mask}": MASK, f"completion_{ids}": IDS[:1], f"completion_{mask}": MASK[:1]}

@@ -1,7 +1,5 @@
 """Counts training tokens by hooking into the model's forward pass."""
 
-import functools
-import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -11,6 +9,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from hf_diloco.core.device_copies import Download
+from hf_diloco.core.module_hooks import uncopied
 
 _IGNORED_LABEL = -100
 
@@ -26,21 +25,6 @@ class Count(NamedTuple):
 class _Step:
     tokens: int = 0  # counted on the host
     downloads: list[Download] = field(default_factory=list)  # counted on an accelerator
-
-
-class UncopiedHook:
-    """A module hook that does nothing in a copied or pickled model, which also loads without this package."""
-
-    def __init__(self, hook: Callable[..., None]) -> None:
-        self._hook = hook
-
-    def __call__(self, *args: Any) -> None:
-        """Call the hook."""
-        self._hook(*args)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        # A log call at level 0 is the standard library's picklable function that accepts anything and returns None.
-        return functools.partial, (logging.getLogger(__name__).log, logging.NOTSET, "")
 
 
 class TokenCounter:
@@ -78,7 +62,7 @@ class TokenCounter:
         """Register the hooks that count tokens. Does nothing if they are already registered."""
         if self._handles:
             return
-        self._handles = [self._model.register_forward_pre_hook(UncopiedHook(self._before_forward), with_kwargs=True)]
+        self._handles = [uncopied(self._model.register_forward_pre_hook(self._before_forward, with_kwargs=True))]
         trainable = (parameter for parameter in self._model.parameters() if parameter.requires_grad)
         if (first := next(trainable, None)) is not None:
             handle = first.register_post_accumulate_grad_hook(self._after_backward)  # type: ignore[no-untyped-call]

@@ -13,8 +13,8 @@ from accelerate.utils import DistributedType, extract_model_from_parallel
 from torch import nn
 
 from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.core.module_hooks import uncopied
 from hf_diloco.data.partition.datasets import num_shards_of
-from hf_diloco.data.tokens import UncopiedHook
 from hf_diloco.errors import DiLoCoError, UnsupportedError
 from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.checkpoints import LoopCheckpoints
@@ -450,7 +450,7 @@ class DiLoCo:
             return
         missed.record_end(session.member.learner.global_step)
         model = extract_model_from_parallel(self._setup.model, keep_torch_compile=False)
-        model.register_state_dict_pre_hook(UncopiedHook(lambda *_: missed.check(None)))
+        uncopied(model.register_state_dict_pre_hook(lambda *_: missed.check(None)))
 
     def _check_scheduler(self) -> None:
         """Raise an error if the script has not stepped the scheduler between its first two updates."""

@@ -370,6 +370,19 @@ def test_restarted_loop_cannot_save_an_average_that_lacks_the_missed_steps(run, 
     assert [path.name for path in tmp_path.glob("*.pt")] == ["model.pt"]
 
 
+def test_whole_model_loads_with_only_its_own_classes(run, start, tmp_path):
+    script = start(run())
+    train(script, 1)
+    torch.save(script.model, tmp_path / "early.pt")
+    torch.save(copy.deepcopy(script.model), tmp_path / "copy.pt")
+    epochs(script)
+    torch.save(script.model, tmp_path / "final.pt")
+    with torch.serialization.safe_globals([type(module) for module in script.model.modules()]):
+        loaded = {name: torch.load(tmp_path / f"{name}.pt") for name in ("early", "copy", "final")}
+    torch.testing.assert_close(loaded["early"].state_dict(), loaded["copy"].state_dict())
+    torch.testing.assert_close(loaded["final"].state_dict(), script.model.state_dict())
+
+
 @pytest.mark.parametrize("follows_restart", [False, True])
 def test_explicit_loop_saves_only_an_average_that_follows_its_restart(run, accelerator, tmp_path, follows_restart):  # noqa: F811
     def train_with_average(run, num_epochs):

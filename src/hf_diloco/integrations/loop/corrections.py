@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from hf_diloco.core.device_copies import Download
+from hf_diloco.core.module_hooks import uncopied
 from hf_diloco.core.packing import is_finite
-from hf_diloco.data.tokens import UncopiedHook
 from hf_diloco.errors import IncompleteResultError, UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.saving.last_edits import LastEdits
@@ -44,7 +44,7 @@ class Corrections:
         self._corrected_steps: set[int] = set()
         # A script may call `state_dict` or `load_state_dict` on any of these.
         self.modules: list[Any] = [member.parameters.model, *member.parameters.model.children()]
-        self._handles = [one.register_load_state_dict_post_hook(UncopiedHook(self._after_load)) for one in self.modules]
+        self._handles = [uncopied(one.register_load_state_dict_post_hook(self._after_load)) for one in self.modules]
 
     @property
     def follow_each_step(self) -> bool:

@@ -13,7 +13,7 @@ from accelerate.utils import gather_object
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.data.tokens import UncopiedHook
+from hf_diloco.core.module_hooks import uncopied
 from hf_diloco.errors import ConfigError, IncompleteResultError, LearnerRefusedError, UnsupportedError
 from hf_diloco.integrations.loop.after_run import AfterRun
 from hf_diloco.integrations.loop.budget import StepBudget
@@ -167,7 +167,7 @@ class AttachedTraining:
         for handle in model.relay_inputs() if isinstance(model, ModelGroup) else ():
             self._hooks.callback(handle.remove)
         for module in session.corrections.modules:
-            self._hooks.callback(module.register_state_dict_pre_hook(UncopiedHook(self._before_state_dict)).remove)
+            self._hooks.callback(uncopied(module.register_state_dict_pre_hook(self._before_state_dict)).remove)
         if session.data is not None:
             session.data.may_skip = loaded is not None
             session.data.counts_passes = self.contract.starts_with_run

@@ -4,6 +4,8 @@ from typing import Any
 
 from torch import nn
 
+from hf_diloco.core.module_hooks import uncopied
+
 
 class ModelGroup(nn.ModuleDict):
     """A container for models that share an optimizer. Each model is exported to its own subdirectory."""
@@ -13,7 +15,7 @@ class ModelGroup(nn.ModuleDict):
 
     def relay_inputs(self) -> list[Any]:
         """Register hooks that pass the inputs of each model to the group for token counting, and return the handles."""
-        return [model.register_forward_pre_hook(self._relay, with_kwargs=True) for model in self.values()]
+        return [uncopied(model.register_forward_pre_hook(self._relay, with_kwargs=True)) for model in self.values()]
 
     def _relay(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self(*args, **kwargs)

@@ -8,8 +8,8 @@ from accelerate.utils import recursively_apply
 from torch import Tensor
 from transformers import Trainer
 
+from hf_diloco.core.module_hooks import uncopied
 from hf_diloco.data.readers.batch import Batch, Part
-from hf_diloco.data.tokens import UncopiedHook
 from hf_diloco.integrations.shared.division.decision import BatchDivision
 from hf_diloco.integrations.shared.division.weights import RecentLabels, nonzero
 from hf_diloco.integrations.shared.overrides import Hooks
@@ -72,7 +72,7 @@ class DividedLoss:
         self._watched: _WatchedCount | None = None
         hooks.override(trainer.accelerator, "backward", self._backward)
         model: Any = trainer.model
-        hooks.callback(model.register_forward_pre_hook(UncopiedHook(self._before_forward), with_kwargs=True).remove)
+        hooks.callback(uncopied(model.register_forward_pre_hook(self._before_forward, with_kwargs=True)).remove)
 
     def begin_step(self, batches: Sequence[Batch], num_items: Any, mean_batches: float) -> tuple[int, Any]:
         """Return the numbers of batches and of labels that the script should see, given those of the step.

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.autograd.function import BackwardCFunction
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
-from hf_diloco.data.tokens import UncopiedHook
+from hf_diloco.core.module_hooks import uncopied
 from hf_diloco.integrations.shared.division.models import has_known_loss
 from hf_diloco.integrations.shared.division.reduction import Reduction, is_ddp_output
 from hf_diloco.integrations.shared.overrides import Hooks
@@ -49,7 +49,7 @@ class LossProbe:
         self._heads = {head for head in heads if isinstance(head, nn.Module)}
         for module in model.modules():
             if module in self._heads or _is_layer(module) or has_known_loss(module):
-                self._hooks.callback(module.register_forward_hook(UncopiedHook(self._after_forward)).remove)
+                self._hooks.callback(uncopied(module.register_forward_hook(self._after_forward)).remove)
 
     def close(self) -> None:
         """Remove the hooks. Idempotent."""
