@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from hf_diloco.libraries import private_names as _private_names
 
-__version__ = "0.15.0"
+__version__ = "0.16.0"
 
 if TYPE_CHECKING:
     from hf_diloco.config import DiLoCoPlugin

@@ -60,7 +60,7 @@ def test_help_starts_with_the_options_of_a_first_run(hf_diloco, command):
 
 
 def test_version_flag_prints_the_version(hf_diloco):
-    assert hf_diloco("--version") == (0, "hf-diloco 0.15.0\n", "")
+    assert hf_diloco("--version") == (0, "hf-diloco 0.16.0\n", "")
 
 
 @pytest.mark.parametrize("command", ["launch", "syncer", "chaos"])

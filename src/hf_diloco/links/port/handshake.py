@@ -25,7 +25,7 @@ from hf_diloco.links.port.token import Token
 
 # Covers the handshake and the messages. Raise it once in each release that changes them. The layout of _GREETING and
 # _ANSWER never changes, so that any two versions can report the mismatch.
-LINK_PROTOCOL = 20
+LINK_PROTOCOL = 21
 # Kinds of connection: a learner's control connection, one of its data streams, and a query about the run.
 CONTROL = b"C"
 DATA = b"D"
