@@ -2,7 +2,7 @@
 
 import math
 from functools import partial
-from itertools import accumulate, pairwise
+from itertools import accumulate, count, pairwise
 
 import pytest
 import torch
@@ -131,9 +131,13 @@ class Model:
         pass
 
 
-def start(step_seconds, num_parts, total_steps=100, **options):
+def speed(step_seconds, **changes):
+    return Speed(step_seconds=step_seconds, link_seconds=0.01, jitter=0.1, **changes)
+
+
+def start(step_seconds, num_parts, total_steps=100, fixed_share=0.0, **options):
     models = [Model(num_parts) for _ in step_seconds]
-    speeds = [Speed(step_seconds=seconds, link_seconds=0.01, jitter=0.1) for seconds in step_seconds]
+    speeds = [speed(seconds, fixed_share=fixed_share) for seconds in step_seconds]
     config = SyncerConfig(total_steps=total_steps)
     return VirtualRun(config, models, speeds, data=DataSpec("text", "random", 10_000, 8), **options), models
 
@@ -204,3 +208,26 @@ def test_lost_steps_are_trained_again():
     run.at(120, lambda: run.crash(1, math.inf))
     run.run()
     assert run.syncer.ledger.tokens_merged == pytest.approx(300 * 8 * 3, rel=0.01)
+
+
+@pytest.mark.parametrize("fixed_share", [0, 0.5, 0.9, 1])
+@pytest.mark.parametrize("num_slow_steps", [1, 2, 3, 12])
+def test_equal_machines_get_equal_parts_after_a_slow_start(fixed_share, num_slow_steps):
+    run, models = start([1, 5], 8, total_steps=200, fixed_share=fixed_share)
+    times = count(step=0.1)
+    while len(models[1].schedules) < num_slow_steps:
+        run.run(until=next(times))
+    run.set_speed(1, speed(1, fixed_share=fixed_share))
+    run.run()
+    for model in models:
+        assert model.schedules[-10].batch_share == pytest.approx(0.5, abs=0.1)
+
+
+@pytest.mark.parametrize("fixed_share", [0, 0.2, 0.5, 1])
+@pytest.mark.parametrize("slows_down_at", [0, 30])
+def test_slower_machine_keeps_a_part_that_matches_its_speed(fixed_share, slows_down_at):
+    run, models = start([1, 1], 8, total_steps=400, fixed_share=fixed_share)
+    run.at(slows_down_at, partial(run.set_speed, 1, speed(3, fixed_share=fixed_share)))
+    run.run()
+    (share,) = {schedule.batch_share for schedule in models[1].schedules[-50:]}
+    assert share == pytest.approx(0.25, abs=0.06)

@@ -183,9 +183,10 @@ def start_run(job: Job, seed: int, record: Callable[..., object] = lambda kind, 
             learner.forget = lambda: None
     size = replace(real_size(TASKS[recipe.task]), num_syncer_cores=job.num_syncer_cores)
     optimizer_seconds = _OPTIMIZER_LAUNCH_SECONDS + size.num_parameters * _OPTIMIZER_SECONDS_PER_PARAMETER
+    fixed_share = optimizer_seconds / job.step_seconds
     machines = range(job.num_machines)
     speeds = [
-        replace(LINKS[job.links], step_seconds=job.step_seconds / speed, optimizer_seconds=optimizer_seconds / speed)
+        replace(LINKS[job.links], step_seconds=job.step_seconds / speed, fixed_share=fixed_share)
         for speed in map(job.speed, machines)
     ]
     run = VirtualRun(

@@ -65,17 +65,18 @@ class Speed:
     bytes_per_second: float = math.inf  # of payloads, at the size that the model stands for
     upload_bytes_per_second: float | None = None  # if it differs from the download rate
     jitter: float = 0.0  # each step and transfer takes up to this fraction more or less time
-    optimizer_seconds: float = 0.0  # This part of `step_seconds` remains when a learner leaves out batches.
+    fixed_share: float = 0.05  # This share of `step_seconds` remains however small the learner's part of the batch is.
 
     def __post_init__(self) -> None:
         require(self, "bytes_per_second", self.bytes_per_second > 0, "above 0")
         upload = self.upload_bytes_per_second
         require(self, "upload_bytes_per_second", upload is None or upload > 0, "above 0")
+        require(self, "fixed_share", 0 <= self.fixed_share <= 1, "between 0 and 1")
         require(self, "jitter", 0 <= self.jitter < 1, "at least 0 and below 1")
 
     def seconds_for(self, batch_share: float) -> float:
         """Return the duration of a step that has a part of the script's batches."""
-        return self.step_seconds - (1 - batch_share) * (self.step_seconds - self.optimizer_seconds)
+        return self.step_seconds * (1 - (1 - batch_share) * (1 - self.fixed_share))
 
     def vary(self, seconds: float, generator: random.Random) -> float:
         """Return a duration with jitter applied."""

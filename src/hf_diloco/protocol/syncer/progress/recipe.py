@@ -195,18 +195,29 @@ class Recipe:
         )
 
     def _relative_speeds(self) -> dict[int, float]:
-        """Return each learner's share of the combined speed. One that is taking its first step counts as average."""
+        """Return each learner's share of the combined speed. One that is taking its first step counts as average.
+
+        A step has a fixed cost, so a learner with a small part trains fewer examples per second than it could. The
+        learners are therefore compared at the parts that they would have if they were equally fast.
+        """
         training = [*self._members.working, *filter(_is_in_first_step, self._members.connected())]
         known = [member for member in training if member.learner_id in self._learners]
-        rates = CombinedWork.of({member.learner_id: self._examples_per_second(member) for member in known}).rates
+        if not known:
+            return {}
+        equals = [_contributor(self._learners[member.learner_id].spec, 1.0) for member in known]
+        speeds = {}
+        for member, equal, count in zip(known, equals, divide_batch(self._batch.size, equals), strict=True):
+            speeds[member.learner_id] = self._examples_per_second(member, count * equal.part_size)
+        rates = CombinedWork.of(speeds).rates
         total = sum(rates.values())
         return {who: rate / total for who, rate in rates.items()}
 
-    def _examples_per_second(self, member: Member) -> float:
+    def _examples_per_second(self, member: Member, step_examples: float) -> float:
         """Return a learner's speed in the unit of the batch, because its examples may be longer than the others'."""
         if not member.steps:
             return 0.0
-        return member.throughput.examples_per_second or self.count_per_step(member.learner_id) / member.step_seconds
+        speed = member.throughput.examples_per_second_with(step_examples / self._batch.examples_per_count)
+        return speed or self.count_per_step(member.learner_id) / member.step_seconds
 
     def _has_changed(self, speeds: dict[int, float]) -> bool:
         planned = self._planned_speeds

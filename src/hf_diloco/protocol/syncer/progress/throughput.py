@@ -8,6 +8,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from hf_diloco.protocol.messages import Progress
+from hf_diloco.protocol.syncer.progress.step_cost import StepCost
 
 _NUM_SAMPLES = 16
 # A step that takes this many times as long as usual includes a pause, such as an evaluation.
@@ -30,13 +31,14 @@ class _Sample(NamedTuple):
 class Throughput:
     """A learner's tokens per second over its latest reports, without its pauses.
 
-    Tokens and time come from the same steps, so the rate stays the same when only the size of the batch changes.
+    Tokens and time come from the same steps, so a change of the batch affects the rate only through the fixed cost.
     """
 
     def __init__(self) -> None:
         self.tokens_per_second: float | None = None
         self.examples_per_second = 0.0
         self.steps_per_second = 0.0
+        self._cost = StepCost()
         self._previous: Progress | None = None
         self._samples: deque[_Sample] = deque(maxlen=_NUM_SAMPLES)
 
@@ -44,6 +46,13 @@ class Throughput:
     def is_settled(self) -> bool:
         """Whether so many steps are measured that a few slow ones at the start do not matter."""
         return len(self._samples) == _NUM_SAMPLES
+
+    def examples_per_second_with(self, step_examples: float) -> float:
+        """Return the speed that the learner would have in steps of another size, or 0 if it is not measured yet."""
+        if not self.examples_per_second:
+            return 0.0
+        measured_examples = self.examples_per_second / self.steps_per_second
+        return self.examples_per_second * self._cost.speedup(measured_examples, step_examples)
 
     def record(self, report: Progress) -> None:
         """Record a report that has more steps than the previous one."""
@@ -58,6 +67,7 @@ class Throughput:
             return
         num_examples = report.examples - previous.examples
         self._samples.append(_Sample(num_steps, report.tokens - previous.tokens, num_examples, seconds))
+        self._cost.record(num_examples / num_steps, seconds / num_steps)
         max_seconds = _PAUSE_FACTOR * statistics.median_low(sample.step_seconds for sample in self._samples)
         usual = [sample for sample in self._samples if sample.step_seconds <= max_seconds]
         total_seconds = sum(sample.seconds for sample in usual)
