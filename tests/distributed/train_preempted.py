@@ -17,11 +17,9 @@ class Slow(TrainerCallback):
     def __init__(self, step_seconds: float, eval_seconds: float) -> None:
         self._step_seconds, self._eval_seconds = step_seconds, eval_seconds
 
-    def on_step_begin(self, args, state, control, **kwargs) -> None:
+    def on_pre_optimizer_step(self, args, state, control, **kwargs) -> None:
         if state.global_step == 0:
             print("first step", flush=True)
-
-    def on_pre_optimizer_step(self, *args, **kwargs) -> None:
         time.sleep(self._step_seconds)
 
     def on_prediction_step(self, *args, **kwargs) -> None:

@@ -3,7 +3,6 @@
 import re
 import socket
 import ssl
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -31,7 +30,6 @@ from hf_diloco.links.syncer_end import NetworkSyncerLinks
 pytestmark = pytest.mark.distributed
 
 TIMEOUT = 6.0
-REFUSED_SECONDS = 5.0
 
 
 @pytest.fixture
@@ -49,10 +47,9 @@ def secured(tmp_path: Path) -> Iterator[tuple[NetworkSyncerLinks, str]]:
     syncer.close()
 
 
-def _connect_remotely(network: Network, port: int, token: str) -> tuple[Exception | None, float]:
-    """Connect from the other network namespace. Return the error (or ``None``) and the elapsed time."""
+def _connect_remotely(network: Network, port: int, token: str) -> Exception | None:
+    """Connect from the other network namespace. Return the error, or ``None``."""
     result: list[Exception] = []
-    began = time.monotonic()
 
     def call() -> None:
         try:
@@ -61,23 +58,23 @@ def _connect_remotely(network: Network, port: int, token: str) -> tuple[Exceptio
             result.append(error)
 
     network.run(call)
-    return result[0] if result else None, time.monotonic() - began
+    return result[0] if result else None
 
 
 def test_remote_learner_needs_valid_credentials(secured: tuple[NetworkSyncerLinks, str], network: Network) -> None:
+    """Each error needs an answer of the syncer. A timeout at either end would raise `OSError` or `EOFError` instead."""
     syncer, token = secured
     other = write_token(TOKEN, make_certificate())
     port = port_of(syncer)
-    assert _connect_remotely(network, port, token)[0] is None
+    assert _connect_remotely(network, port, token) is None
     for wrong, text in (
         (other, "certificate of the server .* does not match the auth token.*HF_DILOCO_SYNCER"),
         (TOKEN, "requires TLS, but the auth token has no certificate fingerprint.*HF_DILOCO_TOKEN_FILE"),
         (token.replace(TOKEN, "of another run"), "does not accept this learner's token"),
     ):
-        error, seconds = _connect_remotely(network, port, wrong)
+        error = _connect_remotely(network, port, wrong)
         assert isinstance(error, AuthenticationError)
         assert re.search(text, str(error))
-        assert seconds < REFUSED_SECONDS
 
 
 def test_old_tls_versions_and_unauthenticated_clients_are_rejected(secured: tuple[NetworkSyncerLinks, str]) -> None:
@@ -98,8 +95,8 @@ def test_mismatched_tls_setting_is_reported(tmp_path: Path, network: Network) ->
     syncer = NetworkSyncerLinks("0.0.0.0", 0, TOKEN, link_timeout_seconds=TIMEOUT, transport="rpc")
     syncer.open()
     try:
-        assert _connect_remotely(network, port_of(syncer), TOKEN)[0] is None
-        error, _ = _connect_remotely(network, port_of(syncer), write_token(TOKEN, make_certificate()))
+        assert _connect_remotely(network, port_of(syncer), TOKEN) is None
+        error = _connect_remotely(network, port_of(syncer), write_token(TOKEN, make_certificate()))
         assert isinstance(error, MessageError)
         assert "--no-tls" in str(error)
     finally:

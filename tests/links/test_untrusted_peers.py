@@ -37,7 +37,6 @@ from hf_diloco.links.syncer_end import NetworkSyncerLinks
 pytestmark = pytest.mark.distributed
 
 TIMEOUT = 6.0
-REFUSED_SECONDS = 5.0
 MAX_GROWTH = 300 << 20  # bytes, including the buffers of the traffic
 
 
@@ -278,14 +277,13 @@ def test_wrong_token_is_reported_on_both_sides(tmp_path: Path) -> None:
     syncer = FarEnd(tmp_path / "log", "syncer", 0, TIMEOUT)
     try:
         port = int(syncer.hear("address")["address"].rpartition(":")[2])
-        wrong, began = Token("of another run", None), time.monotonic()
+        wrong = Token("of another run", None)
         with pytest.raises(AuthenticationError, match=r"does not accept this learner's token.*HF_DILOCO_TOKEN_FILE"):
             handshake.connect("127.0.0.1", port, wrong, handshake.CONTROL, {}, DEADLINE_SECONDS)
-        assert time.monotonic() - began < REFUSED_SECONDS
         warning = (
             r"(?m)^\d{4}-\d\d-\d\d [\d:,]+ WARNING \[listener\] Rejected a learner at 127\.0\.0\.1:\d+: wrong token"
         )
-        wait_until(lambda: re.search(warning, syncer.log.read_text()) is not None, "the warning", REFUSED_SECONDS)
+        wait_until(lambda: re.search(warning, syncer.log.read_text()) is not None, "the warning")
         link = NetworkLearnerLink("127.0.0.1", port, wrong.secret, 1, "a", transport="rpc")
         link.open()
         down = until(link, LinkDown)

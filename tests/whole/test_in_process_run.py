@@ -1,7 +1,6 @@
 """End-to-end tests that run the syncer and the learners in a single process."""
 
 import threading
-import time
 import warnings
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -255,9 +254,11 @@ def test_leave_times_out_if_syncer_is_unreachable(tmp_path: Path) -> None:
     learner.join()
     learner.step(tokens=1)
     world.hub.cut(0)
-    before = time.monotonic()
-    learner.leave("enough", drain_seconds=0.5)
-    assert time.monotonic() - before < 10
+    with mock.patch.object(learner._departure, "poll", wraps=learner._departure.poll) as poll:
+        learner.leave("enough", drain_seconds=0.5)
+    times = [call.args[0].now for call in poll.call_args_list]
+    assert sum(now > times[0] + 0.5 for now in times) <= 2, "one poll ends the wait for merges, and one the upload"
+    assert learner._state.unmerged_steps() == 1
     world.syncer.stop()
     world.join()
 

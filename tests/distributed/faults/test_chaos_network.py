@@ -98,7 +98,7 @@ def test_learner_survives_partition_and_low_bandwidth(start_run: Any, network: N
 
     start = len(run.tape())
     network.firewall(CUT)
-    wait_until(lambda: any(line["kind"] == "leave" for line in run.tape()[start:]), "the syncer to notice", 30)
+    wait_until(lambda: any(line["kind"] == "leave" for line in run.tape()[start:]), "the syncer to notice")
     until_merged(run, 0)
     network.run("nft", "delete", "table", "inet", "cut")
     until_merged(run, 1)

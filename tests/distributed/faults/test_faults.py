@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import os
 import signal
 import statistics
 from collections.abc import Sequence
@@ -10,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 from processes import Run
-from support.children import wait_until
+from support.children import DEADLINE_SECONDS, wait_until
 
 from hf_diloco import last_checkpoint
 
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.distributed
 
 SETTINGS = {"num_fragments": 6, "sync_every": 6}
 PACE = {"step_seconds": 0.15, "max_steps": 100_000}  # the tests end them
-LINK_TIMEOUT_SECONDS = 20
+LINK_TIMEOUT_SECONDS = 4 * DEADLINE_SECONDS  # a run that waits for it fails the test
 SLACK_SECONDS = 5.0  # several processes on few cores
 
 
@@ -57,11 +58,15 @@ def now(run: Run) -> float:
 
 
 def kill(run: Run, victim: int) -> None:
-    """Kill a learner, and check that merges continue without waiting for the link timeout."""
-    killed_at, count = now(run), len(run.rounds())
+    """Kill a learner, and check that the syncer drops it and merges on without waiting for the link timeout."""
+    start = len(run.tape())
     run.learners.pop(victim).kill()
+    wait_until(
+        lambda: any(line["kind"] == "leave" and line["learner_id"] == victim for line in run.tape()[start:]),
+        f"the syncer to drop learner {victim}",
+    )
+    count = len(run.rounds())
     wait_until(lambda: len(run.rounds()) >= count + 10, f"merges without learner {victim}")
-    assert max(gaps(run, killed_at, now(run))) < LINK_TIMEOUT_SECONDS / 2
 
 
 def stop_all(run: Run) -> None:
@@ -74,12 +79,13 @@ def stop_all(run: Run) -> None:
     run.syncer.wait()
 
 
-def test_learner_recovers_from_suspend_and_kill(start_run: Any) -> None:
+def test_learner_recovers_from_suspend_and_kill(start_run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Check that a learner recovers after being suspended, and resumes from its checkpoint after being killed.
 
     Every fragment version that the learner applies must match what the syncer has sent. This test uses int4 because of
     its large rounding error. The other wire formats are covered in tests/whole.
     """
+    monkeypatch.setenv("HF_DILOCO_TRANSPORT", os.environ.get("TESTS_TRANSPORT") or "rpc")  # without a fallback
     run = start_run(expected_learners=2, wire_format="int4", link_timeout_seconds=LINK_TIMEOUT_SECONDS, **SETTINGS)
     for learner_id in (0, 1):
         run.start_learner(learner_id, save_steps=5, **PACE)

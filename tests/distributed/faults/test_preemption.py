@@ -8,14 +8,13 @@ import os
 import shutil
 import signal
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
 from processes import Run
-from support.children import Process, running_children, wait_until
+from support.children import DEADLINE_SECONDS, Process, running_children, wait_until
 
 pytestmark = pytest.mark.distributed
 
@@ -25,7 +24,9 @@ ACCELERATE = [sys.executable, "-m", "accelerate.commands.launch", "--quiet", "--
 ACCELERATE += ["--num_machines", "1", "--mixed_precision", "no", "--dynamo_backend", "no", "--cpu"]
 GUARD = [sys.executable, "-m", "hf_diloco.cli.main", "guard"]
 CONTAINER = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
-LIMIT_SECONDS = 30.0  # maximum time from the signal until the process exits
+# These outlast every wait of a test, so a learner fails it if it waits for a time limit instead of an event.
+LONG_SECONDS = 4 * DEADLINE_SECONDS
+NOTICE = {"HF_DILOCO_DRAIN_SECONDS": str(LONG_SECONDS), "HF_DILOCO_SHUTDOWN_SECONDS": str(3 * LONG_SECONDS)}
 SETTINGS = {"num_fragments": 4, "sync_every": 4}
 
 needs_namespaces = pytest.mark.skipif(
@@ -40,7 +41,7 @@ class Preempted:
         self.run, self.learner_id = run, learner_id
         flags = [text for name, value in options.items() for text in (f"--{name}", str(value))]
         command = [*prefix, str(SCRIPT), "--output_dir", str(run.path / "out"), *flags]
-        environment = {**run.learner_environment(learner_id), "PYTHONUNBUFFERED": "1"}
+        environment = {**run.learner_environment(learner_id), **NOTICE, "PYTHONUNBUFFERED": "1"}
         log, rpc_role = run.path / f"learner-{learner_id}.log", "courier" if prefix == PYTHON else None
         self.process = Process(command, log, environment, session=True, rpc_role=rpc_role)
         run._all.append(self.process)
@@ -60,10 +61,9 @@ class Preempted:
                 return process
         raise AssertionError(f"no learner is training:\n{self.process.tail()}")
 
-    def check_end(self, since: float) -> None:
+    def check_end(self) -> None:
         """Check that the learner left, saved a checkpoint, skipped the rest of the script and leaked nothing."""
         self.check_nothing_left()
-        assert time.monotonic() - since < LIMIT_SECONDS
         text = self.process.tail(20000)
         assert "the script goes on" not in text, text
         assert "on_train_end of a later callback" in text, text
@@ -78,7 +78,7 @@ class Preempted:
             lines = [line for line in self.run.tape() if line["kind"] == "leave"]
             return [line for line in lines if line["learner_id"] == self.learner_id]
 
-        return wait_until(found, "the leave on the tape", 10)
+        return wait_until(found, "the leave on the tape")
 
     def account(self) -> dict[str, Any]:
         """Return the learner's status after it has disconnected."""
@@ -88,7 +88,7 @@ class Preempted:
             row = rows.get(self.learner_id)  # the status can be older than the learner's join
             return row if row and row["state"] == "absent" else None
 
-        return wait_until(away, "the learner to be away", 10)
+        return wait_until(away, "the learner to be away")
 
     def check_checkpoint(self) -> None:
         (checkpoint,) = self.checkpoints()
@@ -104,7 +104,7 @@ class Preempted:
         def left() -> list[str]:
             return [what for who, what in running_children().items() if session_of(who) == self.process.pid]
 
-        wait_until(lambda: not left(), f"the end of {left()}", LIMIT_SECONDS)
+        wait_until(lambda: not left(), f"the end of {left()}")
 
 
 def session_of(process: psutil.Process) -> int | None:
@@ -127,36 +127,32 @@ def test_sigterm_to_any_process_exits_cleanly(start_run: Any) -> None:
     for learner in (alone, loading):
         learner.until_merged()
 
-    since = time.monotonic()
     alone.process.signal(signal.SIGTERM)
-    assert alone.process.wait(LIMIT_SECONDS) == 0, alone.process.tail()
-    alone.check_end(since)
+    assert alone.process.wait() == 0, alone.process.tail()
+    alone.check_end()
 
     workers = [child for child in loading.trainer().children() if str(SCRIPT) in child.cmdline()]
     assert len(workers) == 2
-    since = time.monotonic()
     os.killpg(loading.process.pid, signal.SIGTERM)
-    assert loading.process.wait(LIMIT_SECONDS) == 0, loading.process.tail()
-    loading.check_end(since)
+    assert loading.process.wait() == 0, loading.process.tail()
+    loading.check_end()
 
 
 @pytest.mark.long
 def test_learner_exits_cleanly_if_launcher_is_killed(start_run: Any) -> None:
     learner = Preempted(start_run(**SETTINGS), ACCELERATE)
     learner.until_merged()
-    since = time.monotonic()
     learner.process.kill()
-    learner.check_end(since)
+    learner.check_end()
 
 
 @pytest.mark.long
 def test_sigterm_during_evaluation_exits_cleanly(start_run: Any) -> None:
-    learner = Preempted(start_run(**SETTINGS), eval_every=20, eval_seconds=0.2, num_workers=1)
-    wait_until(lambda: "evaluating" in learner.process.tail(), "the evaluation")  # which takes 100 s
-    since = time.monotonic()
+    learner = Preempted(start_run(**SETTINGS), eval_every=20, eval_seconds=1, num_workers=1)
+    wait_until(lambda: "evaluating" in learner.process.tail(), "the evaluation")  # whose 500 s outlast a wait
     os.killpg(learner.process.pid, signal.SIGTERM)
-    assert learner.process.wait(LIMIT_SECONDS) == 0, learner.process.tail()
-    learner.check_end(since)
+    assert learner.process.wait() == 0, learner.process.tail()
+    learner.check_end()
 
 
 @pytest.mark.long
@@ -164,10 +160,8 @@ def test_sigterm_before_start_exits_without_checkpoint(start_run: Any) -> None:
     run = start_run(expected_learners=2, **SETTINGS)
     learner = Preempted(run)
     wait_until(lambda: any(line["kind"] == "values" for line in run.tape()), "the learner's values")
-    since = time.monotonic()
     learner.process.signal(signal.SIGTERM)
-    assert learner.process.wait(LIMIT_SECONDS) == 0, learner.process.tail()
-    assert time.monotonic() - since < LIMIT_SECONDS
+    assert learner.process.wait() == 0, learner.process.tail()
     assert not learner.checkpoints()
     assert [line["for_good"] for line in learner.leaves()] == [False]
     learner.check_nothing_left()
@@ -186,23 +180,22 @@ def test_sigterm_interrupts_wait_for_final_merge(start_run: Any) -> None:
         return any(row["state"] == "finished" for row in run.status().get("learners", []))
 
     wait_until(waits, "the learner to be done")
-    since = time.monotonic()
     learner.process.signal(signal.SIGTERM)
-    assert learner.process.wait(LIMIT_SECONDS) == 0, learner.process.tail()
-    learner.check_end(since)
+    assert learner.process.wait() == 0, learner.process.tail()
+    learner.check_end()
     assert other.process.running()
 
 
 @pytest.mark.long
 def test_second_sigterm_exits_immediately(start_run: Any) -> None:
-    """Each step takes a minute, so the second signal arrives before the graceful shutdown can begin."""
-    learner = Preempted(start_run(**SETTINGS), step_seconds=60)
+    """The first step outlasts the test, so the second signal arrives before the graceful shutdown can begin."""
+    learner = Preempted(start_run(**SETTINGS), step_seconds=LONG_SECONDS)
     wait_until(lambda: "first step" in learner.process.tail(), "the first step")
     learner.process.signal(signal.SIGTERM)
     with pytest.raises(AssertionError, match="did not end"):
         learner.process.wait(4)  # longer than the interval in which repeated signals count as one
     learner.process.signal(signal.SIGTERM)
-    assert learner.process.wait(3) == -signal.SIGTERM
+    assert learner.process.wait() == -signal.SIGTERM
     learner.check_nothing_left()
 
 
@@ -211,7 +204,7 @@ def test_ctrl_c_raises_keyboard_interrupt(start_run: Any) -> None:
     learner = Preempted(start_run(**SETTINGS), num_workers=1)
     learner.until_merged()
     os.killpg(learner.process.pid, signal.SIGINT)
-    assert learner.process.wait(LIMIT_SECONDS) not in (0, None)
+    assert learner.process.wait() not in (0, None)
     assert "KeyboardInterrupt" in learner.process.tail()
     learner.check_nothing_left()
 
@@ -223,14 +216,13 @@ def test_sigterm_with_guard_process_exits_cleanly(start_run: Any, whom: str) -> 
     learner.until_merged()
     guard = psutil.Process(learner.process.pid)
     assert guard.children() == [learner.trainer()], "the script has replaced the launcher"
-    since = time.monotonic()
     if whom == "group":  # as a service manager does
         for process in (guard, *guard.children(recursive=True)):
             process.terminate()
     else:
         (guard if whom == "guard" else learner.trainer()).terminate()
-    assert learner.process.wait(LIMIT_SECONDS) == 0, learner.process.tail()
-    learner.check_end(since)
+    assert learner.process.wait() == 0, learner.process.tail()
+    learner.check_end()
 
 
 @pytest.mark.long
@@ -242,7 +234,6 @@ def test_sigterm_to_container_init_exits_cleanly(start_run: Any, prefix: list[st
     learner = Preempted(start_run(**SETTINGS), [*CONTAINER, *prefix])
     learner.until_merged()
     (first,) = psutil.Process(learner.process.pid).children()
-    since = time.monotonic()
     first.terminate()
-    assert learner.process.wait(LIMIT_SECONDS) == 0, learner.process.tail()
-    learner.check_end(since)
+    assert learner.process.wait() == 0, learner.process.tail()
+    learner.check_end()

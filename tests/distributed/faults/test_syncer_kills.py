@@ -16,7 +16,6 @@ from support.children import wait_until
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
 SETTINGS = {"num_fragments": 6, "sync_every": 6, "wire_format": "bf16", "checkpoint_every_seconds": 3}
-REJOIN_SECONDS = 30.0  # maximum time from when the new syncer starts listening until its first merge
 
 
 Version = tuple[int, int]
@@ -49,14 +48,12 @@ def log_of(run: Run, learner_id: int) -> Log:
 
 
 def kill_and_restart(run: Run) -> None:
-    """Kill the syncer, start a new one and wait for its first merge."""
+    """Kill the syncer, start a new one and wait for its first merge. links/test_backoff.py bounds the delay."""
     run.syncer.kill()
     count = len(run.rounds())
     run.start_syncer()
     wait_until(lambda: run.status().get("pid") == run.syncer.pid, "the new syncer to listen")
-    up_at = time.monotonic()
     wait_until(lambda: len(run.rounds()) > count, "a merge of the new syncer")
-    assert time.monotonic() - up_at < REJOIN_SECONDS
 
 
 def check_kills(run: Run, num_kills: int) -> None:
