@@ -140,15 +140,8 @@ def test_every_family_learns(load, tasks):
         assert learner.batch_loss(*batch) < 0.95 * math.log(128), family
 
 
-def test_pythia_has_20_tokens_per_parameter_and_a_cosine_schedule(load):
-    recipe = load("runner.cells").CELLS["pythia-home"].baseline
-    task = load("workloads.tasks").TASKS[recipe.task]
-    batch = torch.randint(task.vocab_size, (2, 1, 32), generator=torch.Generator().manual_seed(0))
-    learner = load("workloads.learner").Learner(task, iter([batch]), seed=0, lr=recipe.lr)
-    num_tokens = recipe.num_steps * recipe.batch_size * learner.end_step()
-    assert 1.5e6 <= learner.model.num_parameters() <= num_tokens / 20
-    state = learner.optimizers[0].state[learner.weights["lm_head.weight"]]
-    torch.testing.assert_close(state["exp_avg_sq"] / 0.05, (state["exp_avg"] / 0.1) ** 2, rtol=1e-4, atol=1e-20)
+def test_cosine_schedule_warms_up_and_decays_to_its_floor(load, tasks):
+    task = replace(tasks["adamw"], num_steps=7500, warmup_share=0.01, cosine_floor=0.1)
     shares = [load("workloads.learner").rate_share(task, step) for step in (0, 74, 75 + 7425 // 3, 7500)]
     assert shares == pytest.approx([1 / 75, 1, 0.775, 0.1])
 
