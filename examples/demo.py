@@ -21,7 +21,7 @@ SCRIPT = EXAMPLES / "pretrain_clm.py"
 HF_DILOCO = [sys.executable, "-m", "hf_diloco.cli.main"]
 MAX_LOSS_RATIO = 1.03
 MIN_MERGED_SHARE = 0.95
-TRAINING = ["--gradient_accumulation_steps", "4", "--disable_tqdm", "true"]
+TRAINING = ["--gradient_accumulation_steps", "4", "--max_text_mb", "1", "--disable_tqdm", "true"]
 
 
 class Checks:
@@ -38,7 +38,7 @@ class Checks:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--run-dir", type=Path, help="default: runs/demo-<date-time>")
-    parser.add_argument("--max-steps", type=int, default=300, help="steps of the recipe")
+    parser.add_argument("--max-steps", type=int, default=100, help="steps of the recipe")
     arguments = parser.parse_args()
     now = datetime.datetime.now().strftime("%Y-%m-%d_%H-%M-%S")
     run_dir = arguments.run_dir or Path("runs") / f"demo-{now}"

@@ -33,7 +33,7 @@ CHECKS = (
 def test_demo_passes_its_checks(tmp_path: Path) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("HF_DILOCO_")}
     done = subprocess.run(
-        [sys.executable, str(ROOT / "examples" / "demo.py"), "--max-steps", "80"],
+        [sys.executable, str(ROOT / "examples" / "demo.py")],
         env=environment,
         cwd=tmp_path,
         capture_output=True,
