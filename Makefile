@@ -10,11 +10,25 @@ RUN := $(BIN)/python -m
 RARELY_USED := tests?|transformers/models|diffusers/pipelines|plotly/graph_objs|ray/rllib|ray/data
 COMPILE := $(RUN) compileall -qq -j 0 -x '/($(RARELY_USED))/' .venv/lib || true
 SUITES := extended direct reverts architectures tutorials scripts node unattended frameworks benchmarks gpu emulated installs windows slurm kubernetes ray
+# The emulated CUDA device needs a C++ compiler, and the network tests need iproute2, nftables and two proxies.
+# systemd only verifies the example unit.
+SYSTEM_PACKAGES := g++ iproute2 nftables tinyproxy-bin microsocks systemd
+SIMULATIONS := tests/fault_simulation tests/pairs tests/recipes
+LONG := long and not regression and not extended
+# The stages of `make test-all` that follow those of .ci/run. The libraries of venv-long slow down every process, so
+# they are installed late. The simulations run in virtual time, so they can make do with the CPU time that is left.
+REMAINING_STAGES := "background: make emulator" "make test-medium" "make venv-long loader-libraries" \
+	"idle: make test-simulation" "make test-long" "make test-alone" "make test-extra SUITE=emulated"
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: venv venv-long loader-libraries emulator demo test test-medium test-long test-extra wheel docs lint clean
+.PHONY: system-packages venv venv-long loader-libraries emulator demo wheel docs lint clean
+.PHONY: test test-regression test-medium test-long test-alone test-simulation test-all test-remaining test-times test-extra
 .PHONY: $(addprefix suite-,$(SUITES))
+
+system-packages:  ## install the Debian packages that the tests need; needs root if one is missing
+	test "$$(dpkg-query -W -f '$${db:Status-Status}\n' $(SYSTEM_PACKAGES) 2>/dev/null | grep -cx installed)" -ge $(words $(SYSTEM_PACKAGES)) || \
+		(apt-get update -q && apt-get install -qy --no-install-recommends $(SYSTEM_PACKAGES))
 
 venv: $(STAMP)
 
@@ -48,18 +62,35 @@ demo: $(STAMP)  ## a syncer and two learners train a small model; under 5 minute
 test: $(STAMP)  ## the unit tests, one real run through each integration, and a few simulation seeds
 	$(RUN) pytest -m quick -n 2 --dist worksteal
 
-test-medium: $(STAMP)  ## the tests that are neither quick nor long
-	$(RUN) pytest -m "not long and not quick" -n 3 --dist worksteal
+test-regression: $(STAMP)  ## a Trainer and a loop through a kill over RPC, the stored runs, and the named seeds
+	$(RUN) pytest -m regression -n 3 --dist worksteal --timeout 1800 $$($(BIN)/python tests/support/regression.py)
+
+test-medium: $(STAMP)  ## the other tests that are not long
+	$(RUN) pytest -m "not long and not quick and not regression" -n 3 --dist worksteal
 
 test-long: venv-long loader-libraries  ## what is too long for `make test-medium`
-	$(RUN) pytest -m "long and not alone and not extended" -n 3 --dist worksteal
-	$(RUN) pytest -m "long and alone and not extended"
+	$(RUN) pytest -m "$(LONG) and not alone" -n 3 --dist worksteal $(addprefix --ignore=,$(SIMULATIONS))
+
+test-alone: venv-long  ## the long tests that cannot share the CPU
+	$(RUN) pytest -m "$(LONG) and alone" $(addprefix --ignore=,$(SIMULATIONS))
+
+test-simulation: $(STAMP)  ## the ranges of seeds and the pinned pairs, in virtual time
+	$(RUN) pytest -m "$(LONG)" -n 2 --dist worksteal --timeout 5400 $(SIMULATIONS)
+
+test-all: system-packages  ## .ci/run and then the remaining stages; needs root and Hub models
+	.ci/run $(REMAINING_STAGES)
+
+test-remaining: system-packages $(STAMP)  ## what `make test-all` adds to .ci/run
+	TESTS_FAIL_ON_SKIP=1 $(BIN)/python tests/stages.py $(REMAINING_STAGES)
+
+test-times: $(STAMP)  ## list the CPU time of the stages that have run, and of their costliest tests
+	$(BIN)/python tests/stages.py
 
 test-extra:  ## one of the suites below, as in `make test-extra SUITE=ray`
 	$(if $(filter $(SUITE),$(SUITES)),,$(error Set SUITE to one of: $(SUITES)))
 	$(MAKE) $(addprefix suite-,$(SUITE))
 
-suite-extended: venv-long  ## the long tests for which CI has no time; needs root and Hub models
+suite-extended: venv-long  ## the long tests for which `make test-all` has no time; needs root and Hub models
 	$(RUN) pytest -m extended
 
 suite-direct: $(STAMP)  ## the fault, chaos and replay tests of whole runs on the direct transport, and chaos on a mixed run
@@ -93,10 +124,9 @@ suite-frameworks: $(STAMP)  ## install LLaMA-Factory, ms-swift and Axolotl, and 
 suite-benchmarks: $(STAMP)  ## run the benchmarks at a small size; needs root, a Hub model and the package dict-gcide
 	$(RUN) pytest -n 2 --dist worksteal tests/benchmarking/slow_benchmarks.py tests/benchmarking/test_benchmarks.py
 
-suite-gpu: $(STAMP)  ## on a machine with a GPU; under 10 minutes
+suite-gpu: $(STAMP)  ## needs one GPU and no network; under 5 minutes; checks that need two GPUs or the Hub skip
 	$(BIN)/python -c "import torch; torch.zeros(1).cuda()"
-	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
-	$(RUN) pytest tests/gpu/test_*.py tests/gpu/real_kernels.py tests/gpu/measurements.py
+	$(RUN) pytest -n 4 --dist worksteal tests/gpu/test_*.py tests/gpu/real_kernels.py
 
 suite-emulated: venv-long  ## the GPU tests on an emulated CUDA device; needs g++ and a Hub model
 	$(BIN)/python tests/cuda_emulator -m pytest -n 2 --dist worksteal tests/gpu tests/cuda_emulator/check_safeguards.py

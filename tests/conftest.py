@@ -21,7 +21,9 @@ import hypothesis
 import psutil
 import pytest
 from support.children import running_children
+from support.cpu_time import pytest_sessionstart  # noqa: F401
 from support.quick import is_quick
+from support.regression import is_regression
 from support.skips import pytest_make_collect_report, pytest_runtest_makereport  # noqa: F401
 from support.small_disk import SmallDisk
 
@@ -39,12 +41,14 @@ _LINGER_SECONDS = 30.0  # for the helpers of a killed process to exit on a busy 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Check the markers of each test, and add `quick` before ``-m`` selects by it."""
+    """Check the markers of each test, and add `quick` and `regression` before ``-m`` selects by them."""
     wrong = []
     for item in items:
         marks = {mark.name for mark in item.iter_markers()}
         if is_quick(item.nodeid, marks):
             item.add_marker("quick")
+        elif is_regression(item.nodeid, marks):
+            item.add_marker("regression")
         kinds = KINDS & marks
         # a `long` test without processes needs no other marker
         if len(kinds) != 1 and not (not kinds and "long" in marks):

@@ -1,4 +1,4 @@
-"""The model types that CI trains. `make test-extra SUITE=architectures` trains all of them."""
+"""The model types that `make test-all` trains. `make test-extra SUITE=architectures` trains all of them."""
 
 import pytest
 

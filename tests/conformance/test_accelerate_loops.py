@@ -33,17 +33,18 @@ def examples(path):
     return Counter(number for batch in records(path, "examples") for number in batch)
 
 
-def train(path, script, *arguments, num_ranks=1, **environment):
+def train(path, script, *arguments, num_ranks=1, transport="direct", **environment):
     """Run two learners to completion, restarting any killed learner, and return the data coverage."""
     # The direct transport starts no further interpreters. The syncer lingers because a restart may outlast the run.
-    run = Run(path, **SETTINGS, transport="direct", link_timeout_seconds=120, linger_seconds=600)
+    run = Run(path, **SETTINGS, transport=transport, link_timeout_seconds=120, linger_seconds=600)
     launcher = [*TWO_RANKS, runner.__file__] if num_ranks == 2 else [sys.executable, "-m", RUNNER]
 
     def start(index):
-        variables = {**run.learner_environment(index), **CPU, "HF_DILOCO_TRANSPORT": "direct", **environment}
+        variables = {**run.learner_environment(index), **CPU, "HF_DILOCO_TRANSPORT": transport, **environment}
         variables["HF_DILOCO_SHARED_DIRECTORY"] = "1"  # as `hf-diloco launch` sets it
         command = [*launcher, SCRIPTS / script, f"--num_train_epochs={NUM_EPOCHS}", *arguments]
-        return Process(command, path / f"learner-{index}.log", variables, directory=path)
+        rpc_role = "courier" if transport == "rpc" else None
+        return Process(command, path / f"learner-{index}.log", variables, directory=path, rpc_role=rpc_role)
 
     learners = [start(0), start(1)]
     try:
@@ -114,11 +115,24 @@ def test_join_attaches_to_a_loop(tmp_path):
     assert_saved_the_global_model(tmp_path, "model.safetensors")
 
 
+def check_recovery_from_a_kill(path, weights, *command, **options):
+    coverage = train(path, *command, KILL_AT_BATCH="8", **options)
+    assert "Resuming from step" in (path / f"learner-{os.readlink(path / 'killed')}.log").read_text()
+    assert (coverage["num_trained"], coverage["num_unread"]) == (NUM_EXAMPLES * NUM_EPOCHS, 0)
+    assert examples(path) >= Counter([*range(NUM_EXAMPLES)] * NUM_EPOCHS)
+    assert examples(path).total() < 1.5 * NUM_EXAMPLES * NUM_EPOCHS
+    assert_saved_the_global_model(path, weights)
+
+
+@pytest.mark.long
+def test_script_survives_a_kill_over_rpc(tmp_path):
+    check_recovery_from_a_kill(tmp_path, "model.safetensors", "no_trainer.py", transport="rpc")
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("command", "num_ranks", "weights"),
     [
-        ("no_trainer.py", 1, "model.safetensors"),
         ("no_trainer.py", 2, "model.safetensors"),
         ("diffusion.py --lora", 1, "pytorch_lora_weights.safetensors"),
         ("diffusion.py", 2, "diffusion_pytorch_model.safetensors"),
@@ -126,12 +140,7 @@ def test_join_attaches_to_a_loop(tmp_path):
 )
 def test_script_survives_a_kill(tmp_path, command, num_ranks, weights):
     length = {"HF_DILOCO_EPOCHS": str(NUM_EPOCHS)} if "diffusion" in command else {}  # its schedule is constant
-    coverage = train(tmp_path, *command.split(), num_ranks=num_ranks, KILL_AT_BATCH="8", **length)
-    assert "Resuming from step" in (tmp_path / f"learner-{os.readlink(tmp_path / 'killed')}.log").read_text()
-    assert (coverage["num_trained"], coverage["num_unread"]) == (NUM_EXAMPLES * NUM_EPOCHS, 0)
-    assert examples(tmp_path) >= Counter([*range(NUM_EXAMPLES)] * NUM_EPOCHS)
-    assert examples(tmp_path).total() < 1.5 * NUM_EXAMPLES * NUM_EPOCHS
-    assert_saved_the_global_model(tmp_path, weights)
+    check_recovery_from_a_kill(tmp_path, weights, *command.split(), num_ranks=num_ranks, **length)
     if "diffusion" in command:
         states = Counter(state.name for state in tmp_path.glob("out/checkpoint-*/*"))
         assert 1 <= max(states.values()) <= 2, "each learner deletes its own states, and counts those of both"

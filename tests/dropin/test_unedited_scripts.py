@@ -1,4 +1,4 @@
-"""The subset of `make test-extra SUITE=scripts` that runs in CI."""
+"""The subset of `make test-extra SUITE=scripts` that `make test-all` runs."""
 
 import pytest
 from unedited import assert_same_outputs, check_survives_a_kill, launched, load_adapter, tokenize

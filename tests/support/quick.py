@@ -1,6 +1,6 @@
 """Selects the tests of `make test`: the unit tests, one real run through each integration, and a few simulation seeds.
 
-The entries are the starts of test ids, relative to `tests/`. CI also runs all the tests that are left out.
+The entries are the starts of test ids, relative to `tests/`. `make test-all` also runs the tests that are left out.
 """
 
 # These start no processes, but train with Trainer or Accelerate, or work on whole runs.

@@ -1,4 +1,7 @@
-"""A pytest plugin that turns unexpected skips into failures. `.ci/run` enables it with ``TESTS_FAIL_ON_SKIP=1``."""
+"""A pytest plugin that turns unexpected skips into failures.
+
+`.ci/run` and `make test-all` enable it with ``TESTS_FAIL_ON_SKIP=1``.
+"""
 
 import os
 
@@ -12,7 +15,7 @@ def fail_if_unlisted(report):
     if report.skipped and os.environ.get("TESTS_FAIL_ON_SKIP") and not report.nodeid.startswith(tuple(ALLOWED_SKIPS)):
         reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else "Expected failure"
         report.outcome = "failed"
-        report.longrepr = f"{reason}\nInstall what the test needs in .ci/run, or list it in tests/support/skips.py."
+        report.longrepr = f"{reason}\nInstall what the test needs for its stage, or list it in tests/support/skips.py."
         vars(report).pop("wasxfail", None)
     return report
 
