@@ -139,6 +139,24 @@ def test_run_from_scratch_is_whitened_even_at_its_own_rate(arithmetic, rate_fact
     torch.testing.assert_close(step, torch.cat([gain * rate_factor * unit[:-128], unit[-128:]]), rtol=1e-4, atol=0)
 
 
+@pytest.mark.parametrize(
+    ("size", "rate_share", "is_from_scratch", "boost"),
+    [
+        (0.031, 1, True, 1),
+        (0.025, 1, True, 1.2),
+        (0.001, 1, True, 0.6**-1.25),
+        (0.0031, 0.1, True, 1),  # A usual rate has decayed.
+        (0.0025, 0.1, True, 1.2),
+        (0.001, 0, True, 1),
+        (0.001, 1, False, 1),
+    ],
+)
+def test_very_low_peak_rate_gets_longer_steps_from_scratch(arithmetic, size, rate_share, is_from_scratch, boost):
+    layout, value = FragmentLayout.build({"bias": (8,)}, 1), torch.ones(8)
+    step = outer_step(arithmetic, layout, value, size * value, damping=Damping(1.0, 32, is_from_scratch, rate_share))
+    torch.testing.assert_close(step, FULL_BOOST * boost * size * value)
+
+
 @pytest.mark.parametrize(("size", "boost"), [(0.085, 1), (0.14, 0.81906), (0.16, 0.5 ** (1 / 3))])
 def test_noisy_damped_step_is_shortened(arithmetic, size, boost):
     layout, value = FragmentLayout.build({"bias": (8,)}, 1), torch.ones(8)

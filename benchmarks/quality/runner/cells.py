@@ -59,7 +59,7 @@ class Cell:
 
 AHEAD = Target("change", -0.02)
 CLOSE = Target("change", 0.005)
-EIGHT = LONG_SIXTEEN = Target("change", 0.01)
+EIGHT = FIRST = LONG_SIXTEEN = Target("change", 0.01)
 HOME = MUON = SIXTEEN = Target("change", 0.015)
 MANY = SHORT = Target("change", 0.02)
 HEAD = Target("change", 0.03)
@@ -112,6 +112,13 @@ def _example(task: str, lr: float) -> Cell:
     return Cell(Combined(setup, lr), CLOSE)
 
 
+def _of_own_size(*step_seconds: float) -> Combined:
+    """Return learners that train a short recipe for two machines, at a quarter of the best rate."""
+    settings = {"num_fragments": 4, "recipe_learners": 2}
+    setup = Setup("llama-0.1m", len(step_seconds), settings, step_seconds=step_seconds, num_parameters=100_000)
+    return Combined(setup, _CHARACTER_RATE / 4)
+
+
 def _delayed(num_learners: int = 4, **changes: Any) -> Combined:
     """Return learners that pre-train on characters at the best rate, with changes to their setup."""
     run = _combined("adamw", _CHARACTER_RATE, num_learners)
@@ -142,6 +149,8 @@ def _full_size(recipe: Recipe, target: Target, accumulation: int = 8, **fleet: A
 
 
 _RARE_TOKENS = _at(1 / 6, task="scaled_rare", batch_size=32)
+_FIRST_COMPARISON = Recipe("first", 5e-5, num_steps=150)
+_PAIR = _of_own_size(1, 1)
 _SHORT_STEPS = _job(_at(1 / 3), step_seconds=3, num_fragments=12)
 _WIDE_EIGHT = _job(_WIDE, 8, step_seconds=6, num_fragments=12)
 
@@ -174,6 +183,11 @@ RULE = {
     "example-thrice": _example("example", 3 * _EXAMPLE_RATE),
     "example-700": _example("example_700", _EXAMPLE_RATE),
     "example-700-thrice": _example("example_700", 3 * _EXAMPLE_RATE),
+    # At Trainer's default rate, and in the next two cells, the length of the steps limits the progress.
+    "default-rate": Cell(_job(_FIRST_COMPARISON, 2, accumulation=1), FIRST),
+    # A slow third learner should not make the pair worse.
+    "pair": Cell(_PAIR),
+    "pair-and-slower": Cell(_of_own_size(1, 1, 4), other_baseline=Cell(_PAIR).baseline),
     # Post-training, where a low rate is a tenth of the best one
     "sft-best": Cell(_combined("sft", 0.008), FULL_RATE_PROGRESS),
     "sft-low": Cell(_combined("sft", 0.0008), PROGRESS),

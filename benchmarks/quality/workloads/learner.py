@@ -20,6 +20,8 @@ from workloads.small_llama import SmallLlama
 from workloads.tasks import BASE_RATE, TASKS, Task
 from workloads.text import stored
 
+_MIN_MEAN_RATE = 1e-12  # A learner reports a rate of 0 as this.
+
 
 def build_model(task: Task, seed: int) -> nn.Module:
     """Return the initial model, which depends only on the seed."""
@@ -108,7 +110,9 @@ class Learner:
             self.end_step()
 
     def begin_step(self, global_step: int) -> None:
-        self._lr = self._peak_lr * rate_share(self._task, global_step) * self.schedule.rate_factor
+        share = rate_share(self._task, global_step)
+        self.mean_rate = max(share, _MIN_MEAN_RATE)
+        self._lr = self._peak_lr * share * self.schedule.rate_factor
 
     def end_step(self) -> int:
         inputs, targets = next(self._data)

@@ -56,6 +56,7 @@ TASKS = {
     "muon": replace(_ENGLISH, muon=True),
     "base": replace(_ENGLISH, num_steps=3000, batch_size=16),
     "llama-0.1m": Task(text="nn/**/*.py", num_steps=500),
+    "first": Task(num_steps=150, llama=(1, 128, 384), warmup_share=0),  # a new user's first comparison
     # These resemble examples/pretrain_clm.py.
     "example": _EXAMPLE,
     "example_700": replace(_EXAMPLE, num_steps=700, warmup_share=20 / 700),

@@ -12,3 +12,4 @@ class Damping(NamedTuple):
     rate_factor: float  # This is the mean c of the steps in its updates, or 1 if they were not damped.
     block_rows: int  # Matrices are whitened in blocks of at most this many rows.
     is_from_scratch: bool = False  # The run began with untrained weights.
+    rate_share: float = 0.0  # The script's schedule was at this share of its peak, which is 0 if that is unknown.

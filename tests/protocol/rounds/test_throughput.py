@@ -38,6 +38,14 @@ def test_learner_without_a_step_counts_as_average():
     assert CombinedWork.of({0: 10.0, 1: 30.0, 2: 0.0}).rates == {0: 10.0, 1: 30.0, 2: 20.0}
 
 
+@pytest.mark.parametrize(
+    ("rates", "expected"),
+    [([], 1), ([1, 1, 0.25], 2), ([1, 1, 0.3], 3), ([1.1, 1, 0.9, 1], 4), ([1, 1, *[0.125] * 6], 4)],
+)
+def test_slow_learners_count_as_less_than_equal_ones(rates, expected):
+    assert CombinedWork.of(dict(enumerate(rates))).num_equals == expected
+
+
 @pytest.mark.parametrize(("slowdown", "num_dead", "expected"), [(12, 0, 4), (14, 0, 1), (1, 3, 1)])
 def test_outer_step_and_schedule_count_the_same_learners(slowdown, num_dead, expected):
     syncer = Syncer(4)

@@ -16,7 +16,12 @@ from the *size* σ of the noise in D. The learners trained at c times their rate
     b ← μb + D
     Θ ← Θ - √s B (D + μb) / z
 
-In a run from scratch, the lower bound of B falls from c^(1/3) on four learners to c on twelve. A fragment with an
+In a run from scratch, the lower bound of B falls from c^(1/3) on four learners to c on twelve. B is then also
+multiplied by L. The schedule is at the share r of its peak, and whitening multiplies a dominant direction by a.
+
+    L = 0.03 √(k/24) r c ‖Θ‖ / ‖D‖              This is between 1 and 1/a.
+
+At a very low rate, the dominant direction is all that matters, and L gives it back its length. A fragment with an
 adapter has its own boost, and no momentum.
 
 Little noise means a low learning rate, where progress is limited by the length of the steps. Adam on the combined batch
@@ -44,6 +49,7 @@ UNDAMPED_SIZE = 0.02
 MIN_RATE_FACTOR = 0.5
 WHITENING_POWER = 1.25  # With 1, whitening would only make up for the lower rate.
 SCRATCH_FACTOR = 0.6  # A run from scratch is whitened at least as much as this rate factor implies.
+LOW_RATE_SIZE = 0.03  # after the usual interval at the peak rate. Adam at 1e-4 changes weights of 0.02 by this much.
 
 USUAL_STEPS = 24  # the default interval
 UNBOOSTED_SIZE = 0.085  # after that many steps
@@ -85,7 +91,7 @@ class DefaultRule(Rule):
         if context.num_learners == 1:
             return self.nesterov_step(update, context, boost=1.0, momentum=0.0)
         rate_factor = context.damping.rate_factor if context.damping else 1.0
-        boost = self._boost(update, rate_factor, context)
+        boost = self._boost(update, rate_factor, context) * self._low_rate_boost(update, context)
         self._equalize(update, context, boost)
         return self.nesterov_step(update, context, boost, self._momentum(rate_factor, context))
 
@@ -112,10 +118,17 @@ class DefaultRule(Rule):
             update.orthogonalize(context.upload_encoding, min(boost ** (-1 / 3), 1.0), skipped=self.layout.adapters)
         else:
             # An average direction gains up to w^-1.25, and a dominant one w^1.25.
-            rate_factor, block_rows, is_from_scratch = context.damping
-            whitening_factor = min(rate_factor, SCRATCH_FACTOR) if is_from_scratch else rate_factor
-            update.whiten(Damping(whitening_factor**WHITENING_POWER, block_rows))
-            update.scale_vectors(1 / rate_factor)
+            update.whiten(Damping(_dominant_gain(context.damping), context.damping.block_rows))
+            update.scale_vectors(1 / context.damping.rate_factor)
+
+    def _low_rate_boost(self, update: MergedUpdate, context: Context) -> float:
+        """Return L. It judges by the peak rate, so that it does not undo the warm-up or the decay of a usual one."""
+        damping = context.damping
+        if damping is None or not damping.is_from_scratch:
+            return 1.0
+        size = self.relative_size(update) / damping.rate_factor
+        low_size = LOW_RATE_SIZE * math.sqrt(max(context.num_steps, 1) / USUAL_STEPS) * damping.rate_share
+        return min(max(low_size / size, 1.0), 1 / _dominant_gain(damping))
 
     def _momentum(self, rate_factor: float, context: Context) -> float:
         """Return μ. Frequent merges get less, because the inner optimizer already averages over them."""
@@ -130,6 +143,12 @@ class DefaultRule(Rule):
         if self.config.outer_boost == 0:  # With this setting, momentum changes only the direction.
             return length_ratio
         return 1 / math.sqrt((1 + momentum) ** 2 + momentum**4 / (1 - momentum**2))
+
+
+def _dominant_gain(damping: Damping) -> float:
+    """Return the factor a by which whitening shortens a dominant direction."""
+    whitening_factor = min(damping.rate_factor, SCRATCH_FACTOR) if damping.is_from_scratch else damping.rate_factor
+    return math.pow(whitening_factor, WHITENING_POWER)
 
 
 def _least_boost(context: Context) -> float:

@@ -16,6 +16,7 @@ algorithm/rules/default.py has the equations.
 """
 
 import math
+import statistics
 from collections.abc import Collection
 from dataclasses import dataclass
 
@@ -148,7 +149,7 @@ class Damper:
     def _wanted_factor(self) -> float:
         if not self._may_gain:
             return 1.0
-        return self._level.factor_for(self._members.work.num_learners, is_from_scratch=self.is_from_scratch)
+        return self._level.factor_for(self._members.work.num_equals, is_from_scratch=self.is_from_scratch)
 
     def _always_whitens(self, num_learners: int) -> bool:
         return self.is_from_scratch and self._may_whiten and num_learners > 1
@@ -214,7 +215,9 @@ class Damper:
         has_deadline = any(member.connection is Connection.LEAVING for member in self._members.values())
         num_blocks = self._plan.num_blocks if self._plan and not has_deadline else block_counts(self._real_width)[-1]
         fragment.block_rows = self._real_width / num_blocks
-        return Damping(self.merged_factor, math.ceil(self._width / num_blocks), self.is_from_scratch)
+        mean_rate = statistics.fmean((update.min_rate + update.max_rate) / 2 for update in increments)
+        rate_share = round(min(mean_rate, 1.0), 3)
+        return Damping(self.merged_factor, math.ceil(self._width / num_blocks), self.is_from_scratch, rate_share)
 
     def end_merge(self, index: int, measures: MergeMeasures, step_seconds: float, link_interval: float) -> None:
         """Adapt the rate factor, the blocks and the interval to a merge that is complete."""

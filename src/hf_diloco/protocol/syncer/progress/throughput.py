@@ -95,3 +95,9 @@ class CombinedWork:
             return 1
         min_rate = _MIN_SPEED * statistics.fmean(self.rates.values())
         return sum(rate >= min_rate for rate in self.rates.values())
+
+    @cached_property
+    def num_equals(self) -> int:
+        """The number of equal learners whose mean has as little noise. Slow learners add less than their number."""
+        squares = sum(rate * rate for rate in self.rates.values())
+        return round(sum(self.rates.values()) ** 2 / squares) if squares else 1
