@@ -36,6 +36,16 @@ def pytest_terminal_summary(terminalreporter):
         terminalreporter.line(f"- {title}: {text}")
 
 
+def pytest_configure(config):
+    config.addinivalue_line("markers", "devices(count): skipped on a machine with fewer CUDA devices")
+
+
+def pytest_runtest_setup(item):
+    for mark in item.iter_markers("devices"):
+        if torch.cuda.device_count() < mark.args[0]:
+            pytest.skip(f"needs {mark.args[0]} GPUs")
+
+
 @pytest.fixture(autouse=True)
 def device_faults(tmp_path, monkeypatch):
     """Fail the test if the emulator detects a race in hf-diloco in any process. Yields the path of the fault log."""

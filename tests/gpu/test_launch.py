@@ -1,6 +1,7 @@
 """Tests for fine-tuning a Hub model on a GPU with `hf-diloco launch` while one of two learners is killed."""
 
 import contextlib
+import subprocess
 import sys
 
 import finetune
@@ -40,7 +41,10 @@ def test_all_tokens_are_accounted_for_after_kill(tmp_path):
     options = "--num-learners 2 --run-dir run --num-fragments 3 --sync-every 3 --min-quorum 1"
     training = "--output_dir out --max_steps 16 --per_device_train_batch_size 4 --learning_rate 3e-4 --save_strategy no"
     command = [sys.executable, "-m", "hf_diloco.cli.main", "launch", *options.split(), finetune.__file__]
-    download_model(finetune.NAME)
+    try:
+        download_model(finetune.NAME)
+    except subprocess.CalledProcessError:
+        pytest.skip("needs the Hub")
     launch = Process([*command, *training.split()], tmp_path / "launch.log", directory=tmp_path, forks=True)
     directory = RunDirectory(tmp_path / "run", create=True)
 

@@ -5,7 +5,6 @@ import sys
 from pathlib import Path
 
 import pytest
-import torch
 import train_layouts
 from support.children import Process
 from train_layouts import LAST_STEPS, LAYOUTS
@@ -15,10 +14,11 @@ pytestmark = pytest.mark.distributed
 RANKS = Path(__file__).parents[1] / "distributed" / "ranks.py"
 
 
-@pytest.mark.parametrize("name", LAYOUTS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.devices(layout.num_ranks)) for name, layout in LAYOUTS.items()]
+)
 def test_single_learner_matches_plain_training(tmp_path, name):
     layout = LAYOUTS[name]
-    assert torch.cuda.device_count() >= layout.num_ranks, f"this layout needs {layout.num_ranks} devices"
     launcher = [RANKS, layout.num_ranks] if layout.num_ranks > 1 else []
     environment = {} if launcher else {"CUDA_VISIBLE_DEVICES": "0"}
     command = [sys.executable, *launcher, train_layouts.__file__, name, tmp_path]
@@ -36,6 +36,7 @@ def test_single_learner_matches_plain_training(tmp_path, name):
                 assert result["tokens"] == [result["tokens_read"], result["tokens_read"], 0], result
 
 
+@pytest.mark.devices(2)
 def test_two_ranks_agree_on_the_best_model(tmp_path):
     command = [sys.executable, RANKS, 2, Path(__file__).with_name("select_best.py"), tmp_path]
     process = Process(command, tmp_path / "log.txt", {})

@@ -11,7 +11,7 @@ from support.children import Process
 
 from hf_diloco.algorithm.optimizer_summary import OptimizerSummary, SummaryLayout
 
-pytestmark = pytest.mark.distributed
+pytestmark = [pytest.mark.distributed, pytest.mark.devices(2)]
 
 RANKS = Path(__file__).parents[1] / "distributed" / "ranks.py"
 

@@ -9,6 +9,7 @@ import pytest
 import torch
 import train_parallel
 from safetensors.torch import load_file
+from support.preloaded import HAS_GPU
 from train_parallel import LENGTH, NUM_EXAMPLES
 from trainers import make_model
 from transformers import AutoModelForCausalLM, MixtralConfig, MixtralForCausalLM
@@ -16,7 +17,7 @@ from transformers import AutoModelForCausalLM, MixtralConfig, MixtralForCausalLM
 sys.path.append(str(Path(__file__).parents[1] / "distributed"))
 from processes import TWO_RANKS, Run
 
-pytestmark = pytest.mark.distributed
+pytestmark = [pytest.mark.distributed, pytest.mark.devices(2)]
 
 
 @pytest.fixture
@@ -64,6 +65,8 @@ def assert_same_model(directory, export):
     ],
 )
 def test_parallel_and_plain_learners_train_together(start_run, num_ranks, sizes):
+    if HAS_GPU and torch.cuda.device_count() < num_ranks:  # `start_run` gives the emulator four devices.
+        pytest.skip(f"needs {num_ranks} GPUs")
     run = start_run(mixtral(), expected_learners=2, min_quorum=2)
     learners = [start_learner(run, 0, num_ranks, sizes), start_learner(run, 1, 1, {})]
     for process in (*learners, run.syncer):

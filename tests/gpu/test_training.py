@@ -121,6 +121,7 @@ def test_training_steps_do_not_synchronize_device(run, on_arrival):
 def test_joining_does_not_retain_pinned_copy_of_model(run):
     def pinned_bytes():
         torch.cuda.synchronize()
+        torch.empty(1, pin_memory=True)  # PyTorch counts a freed block as active until the next allocation.
         return torch.cuda.host_memory_stats()["active_bytes.current"]
 
     class AfterJoining(TrainerCallback):
@@ -133,6 +134,7 @@ def test_joining_does_not_retain_pinned_copy_of_model(run):
 
 
 @pytest.mark.fast
+@pytest.mark.devices(2)
 def test_model_can_span_two_devices(run, tmp_path):
     make_model().save_pretrained(tmp_path / "base")
     places = {"model.embed_tokens": 0, "model.rotary_emb": 0, "model.layers": 1, "model.norm": 1, "lm_head": 1}
@@ -145,6 +147,7 @@ def test_model_can_span_two_devices(run, tmp_path):
 
 
 @pytest.mark.distributed
+@pytest.mark.devices(2)
 def test_commands_suggested_by_multi_gpu_error_work(tmp_path):
     def start(name, *launcher, **environment):
         command = [sys.executable, *launcher, SCRIPT, tmp_path / name]

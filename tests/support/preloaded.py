@@ -40,6 +40,8 @@ LIBRARIES = (
     "hf_diloco.links.learner_end",
     "transformers.models.llama.modeling_llama",
 )
+# With a GPU, importing the libraries may start the driver, which does not survive a fork.
+HAS_GPU = os.path.exists("/dev/nvidiactl")
 MAX_COMMAND_BYTES = 2000
 MAX_ENVIRONMENT_BYTES = 1 << 14  # beyond the size of the server's own environment
 
@@ -63,7 +65,7 @@ def serve(sock: socket.socket) -> dict[str, Any]:
         if isinstance(request, int):
             answer = exit_codes[request]
         else:
-            if is_python(request["command"]) and "torch" not in sys.modules:
+            if is_preloaded(request["command"]) and "torch" not in sys.modules:
                 load()
             answer = os.fork()
             if not answer:
@@ -88,8 +90,10 @@ def reap(exit_codes: dict[int, int | None]) -> None:
             exit_codes[pid] = os.waitstatus_to_exitcode(status)
 
 
-def is_python(command: list[str]) -> bool:
-    """Return whether a command runs Python without interpreter options."""
+def is_preloaded(command: list[str]) -> bool:
+    """Return whether a command runs in a fork of the server, which takes Python without interpreter options."""
+    if HAS_GPU:
+        return False
     return command[0] == sys.executable and (command[1] == "-m" or not command[1].startswith("-"))
 
 
@@ -99,7 +103,7 @@ def load() -> None:
     # Transformers builds this table when a process first loads or saves a model, which takes a fifth of a second.
     importlib.import_module("transformers.conversion_mapping").get_checkpoint_conversion_mapping("llama")
     # Accelerate imports DeepSpeed in every learner and syncer. With CUDA, that import depends on the child's devices.
-    has_cuda = sys.modules["torch"].cuda.device_count() or "cuda_emulator" in sys.modules
+    has_cuda = "cuda_emulator" in sys.modules
     if importlib.util.find_spec("deepspeed") and not has_cuda:
         importlib.import_module("deepspeed")
     if not has_cuda:  # Each launcher would import the CUDA build again, only to find no device.
@@ -223,7 +227,7 @@ def become(
         os.setsid()
         if os.isatty(0):
             fcntl.ioctl(0, termios.TIOCSCTTY, 0)  # Ctrl-C on this terminal now signals the child
-    if not is_python(command):
+    if not is_preloaded(command):
         for number in (signal.SIGPIPE, signal.SIGXFSZ):  # which Python ignores
             signal.signal(number, signal.SIG_DFL)
         os.execvpe(command[0], command, environment)
