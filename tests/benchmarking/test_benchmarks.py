@@ -1,5 +1,6 @@
 """Smoke tests for the fast benchmarks. `make test-extra SUITE=benchmarks` also runs slow_benchmarks.py."""
 
+import json
 import re
 from pathlib import Path
 
@@ -76,3 +77,12 @@ def test_learners_with_nearly_equal_links_stop_together_and_finish_as_planned(tm
 def test_friend_that_would_deliver_too_late_delays_neither_the_model_nor_the_plan(tmp_path):
     output = run_benchmark(f"{WHOLE_JOB} homes --steps 200 --upload-steps 700", tmp_path)
     assert figures(output, "written at #") + figures(output, "plan expects #") == pytest.approx([200, 200], rel=0.05)
+
+
+def test_gpu_benchmark_is_rehearsed_on_the_cpu(tmp_path):
+    command = "gpu_table.py loss-1 pair --tiny --results results.jsonl --work-dir work"
+    output = run_benchmark(command, tmp_path, may_miss_target=True)
+    assert figures(output, r"Whitened merges, two learners with 1 B \| # %")[0] > 0
+    alone, pair = map(json.loads, (tmp_path / "results.jsonl").read_text().splitlines())
+    assert alone["loss"] < alone["curve"][0][1]
+    assert (pair["device"], len(pair["parts"])) == ("CPU", 2)
