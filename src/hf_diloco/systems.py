@@ -15,7 +15,7 @@ from hf_diloco.errors import UnsupportedError
 
 _TCP_INFO = struct.Struct("68xI76xI")  # tcpi_rtt and tcpi_min_rtt of Linux's struct tcp_info
 _COMMANDS = ("plan", "status", "doctor")  # that run everywhere
-_POSIX_COMMANDS = ("token", "report", "export")
+_POSIX_COMMANDS = ("token", "report", "export", "stop", "evict")
 
 
 class _MissingModule:

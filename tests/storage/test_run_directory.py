@@ -53,10 +53,16 @@ def test_token_and_certificate_are_created_once_with_private_permissions(tmp_pat
     context.load_cert_chain(directory.certificate)  # key and certificate belong together
     pem = directory.certificate.read_text().partition("-----END PRIVATE KEY-----\n")[2]
     assert hashlib.sha256(ssl.PEM_cert_to_DER_cert(pem)).hexdigest() == fingerprint
-    for path in (directory.token, directory.certificate):
+    for path in (directory.token, directory.certificate, directory.syncer_secret):
         assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert RunDirectory(tmp_path).read_or_make_token() == token
-    assert {item.name for item in tmp_path.iterdir()} == {"checkpoints", "logs", "token", "certificate.pem"}
+    assert {item.name for item in tmp_path.iterdir()} == {
+        "checkpoints",
+        "logs",
+        "token",
+        "certificate.pem",
+        "syncer-secret",
+    }
 
 
 def test_token_without_tls_has_no_fingerprint(tmp_path):

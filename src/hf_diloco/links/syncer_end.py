@@ -12,6 +12,7 @@ from hf_diloco.links.host import helper
 from hf_diloco.links.peers import Peers
 from hf_diloco.links.port.acceptor import Acceptor
 from hf_diloco.links.port.handshake import listen
+from hf_diloco.links.port.inquiry import Service
 from hf_diloco.links.port.route import join_address
 from hf_diloco.links.port.stream import closing_on_error
 from hf_diloco.links.port.token import read_token
@@ -33,6 +34,7 @@ class NetworkSyncerLinks:
         token: The auth token of the run.
         certificate: The file that contains the TLS key and the certificate matching the token. If None, TLS is off.
         status: The status file of the run, which authenticated clients may query.
+        service: The class that answers those clients, in the process that listens on the port.
         link_timeout_seconds: The time without a heartbeat after which a peer is disconnected.
         transport: "rpc" to require RPC, "auto" to enable it if it works, or "direct" to disable it. Learners can always
             use the direct transport. Defaults to `HF_DILOCO_TRANSPORT` if it is set, and to "auto" otherwise.
@@ -50,6 +52,7 @@ class NetworkSyncerLinks:
         *,
         certificate: Path | None = None,
         status: Path | None = None,
+        service: type[Service] | None = None,
         link_timeout_seconds: float = 10.0,
         transport: str | None = None,
     ) -> None:
@@ -61,6 +64,7 @@ class NetworkSyncerLinks:
         self._secret = read_token(token).secret
         self._certificate = certificate
         self._status = status
+        self._service = service
         self._peers = Peers()
         self._direct = DirectService(self._peers, link_timeout_seconds)
         self._rpc: RpcService | None = None
@@ -88,8 +92,9 @@ class NetworkSyncerLinks:
                 fall_back(self.transport, problem)
                 self.transport = "direct"
             if self._rpc is None:
+                service = self._service(self._status) if self._service and self._status else None
                 self._acceptor = Acceptor(
-                    self._socket, self._secret, self._certificate, self._status, self._direct.serve
+                    self._socket, self._secret, self._certificate, self._status, self._direct.serve, service
                 )
                 self._acceptor.start()
 
@@ -98,6 +103,8 @@ class NetworkSyncerLinks:
         files = {"certificate": self._certificate, "status": self._status}
         paths = {name: str(path.absolute()) if path else None for name, path in files.items()}
         settings = {"secret": self._secret, "timeout": self._timeout, **paths}
+        if self._service:
+            settings["service"] = f"{self._service.__module__}:{self._service.__qualname__}"
         service = RpcService(self._peers, self._socket, settings, self._direct.serve_in_background)
         problem = service.start()
         self._rpc = None if problem else service

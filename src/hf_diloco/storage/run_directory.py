@@ -29,7 +29,7 @@ from hf_diloco.core.settings import (
 )
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.limits import read_json
-from hf_diloco.links.port.syncer_secret import given_syncer_secret
+from hf_diloco.links.port.syncer_secret import SyncerSecret, given_syncer_secret
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
 from hf_diloco.storage import events, run_format, status_file
 from hf_diloco.storage.files import exists, undo_interrupted_replacements, write_whole
@@ -83,6 +83,8 @@ class RunDirectory:
         self.journal = self.path / "journal"
         self.token = self.path / "token"
         self.certificate = self.path / "certificate.pem"  # with its private key
+        self.syncer_secret = self.path / "syncer-secret"  # both of them, for commands on other machines
+        self.downloads = self.path / ".downloads"  # exports and reports that such a command is fetching
         self.model = self.path / "model"
         self.config = self.path / "config.json"
         self.status = self.path / status_file.NAME
@@ -98,7 +100,7 @@ class RunDirectory:
             self._create()
         elif not self.path.is_dir() and ":" in self.path.name and self.path.name.rpartition(":")[2].isdigit():
             raise ConfigError(
-                f"{path} is an address, which only `hf-diloco status` accepts. Run this command on the syncer's "
+                f"{path} is an address, which this command does not accept. Run it on the syncer's "
                 "machine, and pass the --run-dir of the run."
             )
         elif not self.path.is_dir():
@@ -114,7 +116,7 @@ class RunDirectory:
 
     def _create(self) -> None:
         own = [self.checkpoints, self.logs, self._lock, self.token, self.certificate, self.tape, self.format]
-        own += [self.status, self.address, self.advertised, self.mirror_position, self.run_id]
+        own += [self.status, self.address, self.advertised, self.mirror_position, self.run_id, self.syncer_secret]
         own += [self.path, *self.path.parents]
         self._created = [path for path in own if not exists(path)]
         try:
@@ -355,6 +357,10 @@ class RunDirectory:
             raise DiLoCoError(f"{broken} is empty or broken. Delete it to generate a new one: {error}") from error
         if token != present or not exists(self.token):
             self._write_secret(self.token, token)
+        if certificate is not None:
+            secret = SyncerSecret(read_token(token).secret, f"{certificate}\n").text()
+            if not exists(self.syncer_secret) or read_secret_file(self.syncer_secret, repair=True) != secret:
+                self._write_secret(self.syncer_secret, secret)
         return token
 
     def read_or_make_certificate(self) -> str:

@@ -7,15 +7,17 @@ from typing import Annotated
 import typer
 
 from hf_diloco.cli.options import Weights
+from hf_diloco.cli.remote import RunOrAddress, TokenFile, fetch, remote_run
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.syncer.remote.requests import Export
 
 _MODEL_SUFFIXES = (".json", ".jinja", ".md", ".model", ".safetensors", ".txt")
 _MODEL_DIRECTORY = re.compile(r"(\w+_)?\d+_[A-Z]\w+|additional_chat_templates")  # such as 1_Pooling
 
 
 def export(
-    run_dir: Annotated[Path, typer.Argument(metavar="RUN_DIR", help="Run directory of the syncer.")],
+    run_dir: RunOrAddress,
     out: Annotated[Path, typer.Argument(metavar="OUT", help="Directory to write the model to.")],
     checkpoint: Annotated[
         int | None,
@@ -23,19 +25,26 @@ def export(
     ] = None,
     force: Annotated[bool, typer.Option("--force", help="Replace an earlier export in OUT.")] = False,
     weights: Weights = None,
+    token_file: TokenFile = None,
 ) -> None:
     """Export the global model of a run in fp32, ready for `from_pretrained`. A PEFT run exports its adapter.
 
-    If the newest merges cannot be read, the command writes the model from before them, and fails.
+    If the newest merges cannot be read, the command writes the model from before them, and fails. A download
+    from HOST:PORT continues after a broken link, and when you repeat the command.
     """
     if weights is not None and checkpoint is None:
         raise ConfigError("--weights requires --checkpoint.")
-    directory = RunDirectory(run_dir, create=False)
     if out.exists() and not out.is_dir():
         raise ConfigError(f"{out} is a file. Specify a directory.")
+    if remote := remote_run(run_dir, token_file):
+        _check_replaceable(out, force)
+        fetch(remote, lambda ticket: Export(ticket, checkpoint, weights), out)
+        return
+    directory = RunDirectory(run_dir, create=False)
     if directory.has_only_result:
         raise DiLoCoError(f"The run has ended, and its checkpoints were deleted. Copy its model from {directory.model}")
-    _check_replaceable(directory, out, force)
+    _check_outside(directory, out)
+    _check_replaceable(out, force)
 
     from hf_diloco.storage.saved_run import latest_run, run_at_step
     from hf_diloco.syncer.export.model_card import add_selection
@@ -64,12 +73,15 @@ def export(
         raise DiLoCoError(f"{lack} The export holds the earlier merges. To ask for a checkpoint, pass --checkpoint.")
 
 
-def _check_replaceable(directory: RunDirectory, out: Path, force: bool) -> None:
-    """Raise an error if overwriting the output directory would delete anything other than an exported model."""
+def _check_outside(directory: RunDirectory, out: Path) -> None:
     target = out.resolve()
-    own = target == directory.model.resolve()
+    own = target == directory.model.resolve() or target.parent == directory.downloads.resolve()
     if not own and (target == directory.path or target in directory.path.parents or directory.path in target.parents):
         raise ConfigError(f"{out} overlaps the run directory {directory.path}. Choose another directory.")
+
+
+def _check_replaceable(out: Path, force: bool) -> None:
+    """Raise an error if overwriting the output directory would delete anything other than an exported model."""
     if not out.is_dir() or not any(out.iterdir()):
         return
     if not force:

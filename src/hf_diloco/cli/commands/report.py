@@ -8,22 +8,29 @@ from typing import Annotated
 
 import typer
 
+from hf_diloco.cli.remote import RunOrAddress, TokenFile, fetch, remote_run
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.tape import read_events
+from hf_diloco.syncer.remote.requests import Report
 
 
 def report(
-    run_dir: Annotated[Path, typer.Argument(metavar="RUN_DIR", help="Run directory.")],
+    run_dir: RunOrAddress,
     out: Annotated[
         Path | None, typer.Option(metavar="FILE", show_default="RUN_DIR/report.html", help="Output file.")
     ] = None,
+    token_file: TokenFile = None,
 ) -> None:
     """Write an HTML report of a run: loss, learners, failures, data coverage and bandwidth.
 
-    The report is a single file that works offline. You can create it while the run is in progress.
+    The report is a single file that works offline. You can create it while the run is in progress. With HOST:PORT,
+    the syncer's host needs the `report` extra, and the file is written to the current directory by default.
     """
+    if remote := remote_run(run_dir, token_file):
+        fetch(remote, Report, out or Path("report.html"), only="report.html")
+        return
     directory = RunDirectory(run_dir, create=False)
     if importlib.util.find_spec("plotly") is None:
         raise ConfigError("The report requires plotly: pip install 'hf-diloco[report]'")

@@ -1,10 +1,12 @@
 """Implements the ``hf-diloco status`` command."""
 
 import os
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from hf_diloco.cli.remote import TokenFile, remote_run
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import NO_SYNCER, OVER, STARTING, Status, as_status
@@ -17,23 +19,24 @@ def status(
     watch: Annotated[bool, typer.Option("--watch", help="Keep updating until the run ends.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print each status as one line of JSON.")] = False,
     join: Annotated[bool, typer.Option("--join", help="Print the command that adds a learner.")] = False,
+    token_file: TokenFile = None,
 ) -> None:
     """Show the progress of a run and the state of its learners.
 
-    The syncer updates the status once a second. From another machine, pass HOST:PORT and set HF_DILOCO_TOKEN_FILE to
-    a copy of the run's auth token.
+    The syncer updates the status once a second. From another machine, pass HOST:PORT and --token-file.
     """
+    remote_run(run, token_file)  # validates them
     if join:
-        typer.echo(_how_to_join(run))
+        typer.echo(_how_to_join(run, token_file))
     else:
-        show_status(run, watch=watch, as_json=as_json)
+        show_status(run, watch=watch, as_json=as_json, token_file=token_file)
 
 
-def _how_to_join(run: str) -> str:
+def _how_to_join(run: str, token_file: Path | None) -> str:
     """Return the command that adds a learner, with its estimated throughput and traffic."""
     from hf_diloco.launcher.instructions import TOKEN_COPY, join_command, join_instructions  # slow to import
 
-    found = as_status(ask_status(run))
+    found = as_status(ask_status(run, token_file))
     if not found or found.state == STARTING:
         raise DiLoCoError(f"The syncer of {run} is still starting. Try again in a moment.")
     if (state := found.state) in OVER:
@@ -41,7 +44,7 @@ def _how_to_join(run: str) -> str:
     if state == NO_SYNCER:
         raise DiLoCoError(f"The syncer of {run} is not running. Restart it before adding a learner.")
     if is_address(run):
-        command = join_command(run, os.environ.get("HF_DILOCO_TOKEN_FILE", TOKEN_COPY))
+        command = join_command(run, str(token_file or os.environ.get("HF_DILOCO_TOKEN_FILE", TOKEN_COPY)))
         lines = f"Start your training script on this machine:\n  {command}"
     else:
         lines = join_instructions(found.address, RunDirectory(run, create=False))

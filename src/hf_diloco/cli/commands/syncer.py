@@ -36,6 +36,7 @@ from hf_diloco.syncer.monitoring.formatting import shorter
 from hf_diloco.syncer.monitoring.metrics import serve
 from hf_diloco.syncer.monitoring.result import selection_lines
 from hf_diloco.syncer.monitoring.tracking import Tracking
+from hf_diloco.syncer.remote.service import RemoteService
 from hf_diloco.syncer.status.findings import left_out_lines
 from hf_diloco.syncer.status.shortfall import find_shortfall, is_incomplete
 
@@ -135,7 +136,13 @@ def syncer(
 
             timeout = config.link_timeout_seconds
             links = NetworkSyncerLinks(
-                host, port, token, certificate=certificate, status=directory.status, link_timeout_seconds=timeout
+                host,
+                port,
+                token,
+                certificate=certificate,
+                status=directory.status,
+                service=RemoteService,
+                link_timeout_seconds=timeout,
             )
             service = Syncer(
                 config,

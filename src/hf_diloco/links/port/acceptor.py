@@ -14,10 +14,11 @@ from typing import Any
 
 from hf_diloco.errors import AuthenticationError, MessageError
 from hf_diloco.links.port import handshake, tls
-from hf_diloco.links.port.inquiry import answer
+from hf_diloco.links.port.inquiry import Service, answer
 from hf_diloco.links.port.route import join_address
 from hf_diloco.links.port.stream import shut_down
 from hf_diloco.links.port.stripe import limit_unsent_bytes, num_streams_for
+from hf_diloco.links.port.syncer_secret import SyncerSecret
 
 logger = logging.getLogger(__name__)
 
@@ -48,6 +49,7 @@ class Acceptor:
         certificate: The file that contains the TLS key and certificate. If None, TLS is disabled.
         status: The status file of the run, which is used to answer status queries.
         route: Called to handle each control or data connection. Queries are answered by the acceptor itself.
+        service: Answers the queries instead, and the requests of the run's operator. `close` closes it.
     """
 
     def __init__(
@@ -57,12 +59,17 @@ class Acceptor:
         certificate: Path | None,
         status: Path | None,
         route: Route,
+        service: Service | None = None,
     ) -> None:
         self._listener = listener
         self._secret = secret
         self._tls = tls.server_context(certificate) if certificate else None
         self._status = status
         self._route = route
+        self._service = service
+        self._operator_key = None
+        if service and certificate:
+            self._operator_key = SyncerSecret(secret, certificate.read_text(encoding="utf-8")).operator_key()
         self._lock = threading.Lock()
         self._sockets: dict[threading.Thread, socket.socket] = {}
         self._unauthenticated: dict[threading.Thread, float] = {}  # with the time of arrival, oldest first
@@ -81,6 +88,8 @@ class Acceptor:
         self._is_closed = True
         shut_down(self._listener)
         self._thread.join()
+        if self._service:
+            self._service.close()
         with self._lock:
             threads = list(self._sockets)
             for sock in self._sockets.values():
@@ -134,13 +143,17 @@ class Acceptor:
                     sock = self._wrap(sock)
                     sock.do_handshake()
                 may_speak = self._tls is None or isinstance(sock, ssl.SSLSocket) or tls.is_loopback(peer)
-                kind, request = handshake.welcome(sock, self._secret, may_speak=may_speak)
+                kind, request = handshake.welcome(
+                    sock, self._secret, may_speak=may_speak, operator_key=self._operator_key
+                )
             finally:
                 with self._lock:
                     self._unauthenticated.pop(thread, None)
             if num_streams_for(handshake.round_trip_of(request)) > 1:
                 limit_unsent_bytes(sock)
-            if kind == handshake.INQUIRY:
+            if self._service and kind in (handshake.INQUIRY, handshake.OPERATOR):
+                self._service.answer(sock, request, is_operator=kind == handshake.OPERATOR)
+            elif kind == handshake.INQUIRY:
                 answer(sock, request, self._status)
             else:
                 self._route(sock, kind, request, peer)

@@ -26,10 +26,12 @@ from hf_diloco.links.port.token import Token
 # Covers the handshake and the messages. Raise it once in each release that changes them. The layout of _GREETING and
 # _ANSWER never changes, so that any two versions can report the mismatch.
 LINK_PROTOCOL = 21
-# Kinds of connection: a learner's control connection, one of its data streams, and a query about the run.
+# Kinds of connection: a learner's control connection, one of its data streams, a query about the run, and a request
+# of the run's operator. The last one is authenticated with a key that only the syncer secret gives.
 CONTROL = b"C"
 DATA = b"D"
 INQUIRY = b"I"
+OPERATOR = b"O"
 MAX_REQUEST_BYTES = 1 << 14
 # An RPC client sends this on its control connection, and the listener echoes it. Any other answer is the size of a text
 # that follows, and that says why the connection ends.
@@ -156,7 +158,9 @@ def _prove(sock: socket.socket, where: str, token: Token, kind: bytes) -> float:
     return time.monotonic() - began
 
 
-def welcome(sock: socket.socket, secret: str, *, may_speak: bool) -> tuple[bytes, dict[str, Any]]:
+def welcome(
+    sock: socket.socket, secret: str, *, may_speak: bool, operator_key: str | None = None
+) -> tuple[bytes, dict[str, Any]]:
     """Perform the syncer side of the handshake, and return the connection type and the client's request.
 
     Raises:
@@ -166,7 +170,11 @@ def welcome(sock: socket.socket, secret: str, *, may_speak: bool) -> tuple[bytes
         MessageError: The client is not a learner, or it lacks TLS and ``may_speak`` is False.
     """
     magic, protocol, kind = _GREETING.unpack(_receive(sock, _GREETING.size))
-    if magic != _MAGIC or kind not in (CONTROL, DATA, INQUIRY):
+    if kind == OPERATOR and operator_key:
+        secret = operator_key
+    elif kind not in (CONTROL, DATA, INQUIRY):
+        raise MessageError("the client is not an hf-diloco learner")
+    if magic != _MAGIC:
         raise MessageError("the client is not an hf-diloco learner")
     if not may_speak:
         sock.sendall(_ANSWER.pack(_MAGIC_TLS, LINK_PROTOCOL, b""))

@@ -6,7 +6,7 @@ The status is read from a file that the syncer updates every second, so that que
 import json
 import socket
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from hf_diloco.config import choose_transport
 from hf_diloco.errors import DiLoCoError, JoinError
@@ -23,6 +23,18 @@ class Answer(NamedTuple):
 
     status: dict[str, Any]  # empty if the syncer has written none yet
     run_id: str = ""  # does not change with the syncer's address or credentials; empty if unknown
+
+
+class Service(Protocol):
+    """Answers the queries of a port in place of :func:`answer`, and more. It is created with the status file."""
+
+    def __init__(self, status: Path) -> None: ...
+
+    def answer(self, sock: socket.socket, request: dict[str, Any], *, is_operator: bool) -> None:
+        """Respond to a request, in the thread of its connection."""
+
+    def close(self) -> None:
+        """Finish the open requests, shortly before the port closes."""
 
 
 def _connect(host: str, port: int, token: Token, request: dict[str, Any], timeout: float) -> socket.socket:

@@ -9,6 +9,7 @@ import contextlib
 import itertools
 import logging
 import os
+import pkgutil
 import queue
 import socket
 import ssl
@@ -25,6 +26,7 @@ from hf_diloco.links.host.channel import Channel
 from hf_diloco.links.host.loop import Loop, tick_seconds
 from hf_diloco.links.port import handshake
 from hf_diloco.links.port.acceptor import Acceptor
+from hf_diloco.links.port.inquiry import Service
 from hf_diloco.links.port.relay import relay
 from hf_diloco.links.port.stream import Liveness, Stream, StreamError, shut_down
 from hf_diloco.links.port.stripe import MAX_STREAMS, Stripe
@@ -62,6 +64,7 @@ class _Listener:
         self._numbers = itertools.count(1)
         self._lock = threading.Lock()
         self._controls: dict[int, _Control] = {}
+        self._service: Service | None = None
 
     def run(self) -> None:
         self._loop.run()
@@ -73,7 +76,9 @@ class _Listener:
             certificate, status = (Path(message[name]) if message[name] else None for name in ("certificate", "status"))
             listener = socket.socket(fileno=message["fds"][0])
             self._loop.every(tick_seconds(self._timeout), self._tick)
-            Acceptor(listener, message["secret"], certificate, status, self._route).start()
+            if name := message.get("service"):
+                self._service = pkgutil.resolve_name(name)(status)
+            Acceptor(listener, message["secret"], certificate, status, self._route, self._service).start()
         elif op == "decision" and (control := self._controls.get(message["control"])):
             control.server_port = message.get("port", 0)
             control.token = message.get("token", "")
@@ -83,6 +88,8 @@ class _Listener:
         elif op == "quit":
             for number in list(self._controls):
                 self._drop(number, message["reason"])
+            if self._service:
+                self._service.close()
             os._exit(0)
 
     def _tick(self) -> None:

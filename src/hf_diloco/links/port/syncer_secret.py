@@ -4,6 +4,7 @@ Its form is ``hf-diloco-syncer.<secret>.<private key and certificate>``, with th
 """
 
 import base64
+import hashlib
 import os
 import secrets
 from typing import NamedTuple
@@ -30,6 +31,10 @@ class SyncerSecret(NamedTuple):
         """Return the auth token for the learners. It does not contain the private key."""
         return write_token(self.secret, self.certificate)
 
+    def operator_key(self) -> str:
+        """Return the key that may stop the run and evict learners. It cannot be derived without the private key."""
+        return hashlib.sha256(f"hf-diloco operator|{self.secret}|{self.certificate.strip()}".encode()).hexdigest()
+
     def text(self) -> str:
         return f"{SYNCER_SECRET_PREFIX}{self.secret}.{base64.urlsafe_b64encode(self.certificate.encode()).decode()}"
 
@@ -41,11 +46,12 @@ def given_syncer_secret() -> SyncerSecret | None:
     if text and path:
         raise ConfigError(f"Both {VARIABLE} and {FILE_VARIABLE} are set. Use one.")
     if path:
-        return _parse(read_secret_file(os.path.expanduser(path), repair=True), path)
-    return _parse(text.strip(), VARIABLE) if text else None
+        return parse_syncer_secret(read_secret_file(os.path.expanduser(path), repair=True), path)
+    return parse_syncer_secret(text.strip(), VARIABLE) if text else None
 
 
-def _parse(text: str, source: str) -> SyncerSecret:
+def parse_syncer_secret(text: str, source: str) -> SyncerSecret:
+    """Parse the text of a syncer secret. Raise `ConfigError`, which names ``source``, if it is unusable."""
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 

@@ -7,6 +7,7 @@ import logging
 import shlex
 from pathlib import Path
 
+from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.storage.files import write_whole
 
 logger = logging.getLogger(__name__)
@@ -55,6 +56,20 @@ class Evictions:
         """Let an evicted learner join again."""
         (self._path / str(learner_id)).unlink(missing_ok=True)
         self.read()
+
+
+def change_eviction(run_path: Path, learner_id: int, reason: str, *, undo: bool) -> None:
+    """Evict a learner for the user, or let it join again. Raise ``DiLoCoError`` if that is not possible."""
+    evictions = Evictions(run_path)
+    if undo and learner_id not in evictions.reasons:
+        raise ConfigError(f"Learner {learner_id} is not evicted. Evicted learners: {sorted(evictions.reasons)}.")
+    try:
+        if undo:
+            evictions.remove(learner_id)
+        else:
+            evictions.add(learner_id, reason)
+    except OSError as error:
+        raise DiLoCoError(f"The run directory {run_path} cannot be written: {error}.") from error
 
 
 def eviction_notice(learner_id: int, reason: str, run_path: Path = Path("RUN_DIR")) -> str:

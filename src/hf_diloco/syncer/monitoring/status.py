@@ -19,16 +19,15 @@ from hf_diloco.syncer.monitoring.periodic import PeriodicStatus
 from hf_diloco.syncer.monitoring.result import kept_model_lines
 from hf_diloco.systems import is_linux
 
-_ANSWER_SECONDS = 5.0
 
-
-def show_status(run: str, *, watch: bool = False, as_json: bool = False) -> None:
+def show_status(run: str, *, watch: bool = False, as_json: bool = False, token_file: Path | None = None) -> None:
     """Print the status of a run.
 
     Args:
         run: A run directory, or the syncer's ``HOST:PORT``.
         watch: Keep printing changes until the run ends.
         as_json: Print each status as one line of JSON.
+        token_file: The credentials for an address, in place of those in the environment.
 
     Raises:
         ConfigError: ``run`` is not a run directory.
@@ -50,7 +49,7 @@ def show_status(run: str, *, watch: bool = False, as_json: bool = False) -> None
             from hf_diloco.syncer.monitoring.display import Display
 
             display = stack.enter_context(Display(Console(highlight=False), run_dir if run_dir.exists() else None))
-        for found in statuses(run, watch=watch, every_seconds=5.0 if display is None else 0.5):
+        for found in statuses(run, watch=watch, every_seconds=5.0 if display is None else 0.5, token_file=token_file):
             if as_json:
                 print(json.dumps(found), flush=True)
                 continue
@@ -85,11 +84,13 @@ def _resume_hint(run_dir: Path, status: Status) -> str:
     )
 
 
-def statuses(run: str, *, watch: bool, every_seconds: float) -> Iterator[dict[str, Any]]:
+def statuses(
+    run: str, *, watch: bool, every_seconds: float, token_file: Path | None = None
+) -> Iterator[dict[str, Any]]:
     """Yield the current status as a dict and, if ``watch`` is set, every change to it. See :func:`show_status`."""
     last: dict[str, Any] | None = None
     while True:
-        found = ask_status(run)
+        found = ask_status(run, token_file)
         if not found and not watch:
             raise DiLoCoError(f"The syncer of {run} has not written a status yet. Use --watch to wait for it.")
         if found and found != last:
@@ -102,9 +103,9 @@ def statuses(run: str, *, watch: bool, every_seconds: float) -> Iterator[dict[st
         time.sleep(every_seconds)
 
 
-def ask_status(run: str) -> dict[str, Any]:
+def ask_status(run: str, token_file: Path | None = None) -> dict[str, Any]:
     """Fetch the status from a run directory or syncer address. Return an empty dict if there is no status yet."""
-    return _ask(run) if is_address(run) else _read(Path(run))
+    return _ask(run, token_file) if is_address(run) else _read(Path(run))
 
 
 def is_address(run: str) -> bool:
@@ -112,22 +113,10 @@ def is_address(run: str) -> bool:
     return run.rpartition(":")[2].isdigit() and not Path(run).exists()
 
 
-def _ask(address: str) -> dict[str, Any]:
-    from hf_diloco.config import DiLoCoPlugin
-    from hf_diloco.links.port.inquiry import ask
-    from hf_diloco.links.port.token import read_token
+def _ask(address: str, token_file: Path | None) -> dict[str, Any]:
+    from hf_diloco.syncer.remote.client import RemoteRun
 
-    plugin = DiLoCoPlugin(syncer=address, learner_id=0)
-    try:
-        answer = ask(*plugin.address, read_token(plugin.read_token()), _ANSWER_SECONDS)
-        return status_file.without_live_values(answer.status)
-    except DiLoCoError:
-        raise
-    except (OSError, EOFError) as error:
-        raise DiLoCoError(
-            f"The syncer at {address} does not answer ({error}). If the run is still active, check the connection "
-            f"with `hf-diloco doctor {shlex.quote(address)}`."
-        ) from error
+    return RemoteRun(address, token_file).read_status()
 
 
 def _read(run_dir: Path) -> dict[str, Any]:

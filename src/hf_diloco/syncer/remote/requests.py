@@ -1,0 +1,89 @@
+"""What a command on another machine may ask of the syncer, and the reply.
+
+A connection carries one request. Replies are lines of JSON, and an empty line says that the syncer is still working.
+"""
+
+from typing import Annotated, Any, NamedTuple
+
+from msgspec import Meta, Struct
+
+Count = Annotated[int, Meta(ge=0, le=2**62)]
+
+
+class Request(Struct, frozen=True, tag=True, tag_field="action"):
+    """A request for which a learner's token is enough."""
+
+
+class OperatorRequest(Request, frozen=True):
+    """A request that needs the syncer secret."""
+
+
+class Stop(OperatorRequest, frozen=True):
+    """Stop the run. The syncer replies with its status until it closes its port."""
+
+    timeout_seconds: Annotated[float, Meta(ge=0)]
+
+
+class Evict(OperatorRequest, frozen=True):
+    """Evict a learner, or let it join again."""
+
+    learner_id: Count
+    reason: str
+    undo: bool
+
+
+class Export(Request, frozen=True):
+    """Export the model. A request with the same ``ticket`` gets the same files until they are released."""
+
+    ticket: str
+    checkpoint: Count | None = None
+    weights: str | None = None
+
+
+class Report(Request, frozen=True):
+    """Write the report. See `Export`."""
+
+    ticket: str
+
+
+class Release(Request, frozen=True):
+    """Delete the files of a ticket."""
+
+    ticket: str
+
+
+class Read(Request, frozen=True):
+    """Send the bytes of an offered file from ``offset`` on, instead of a reply. An unknown file has none."""
+
+    checksum: str
+    offset: Count
+
+
+AnyRequest = Stop | Evict | Export | Report | Release | Read
+
+
+class OfferedFile(NamedTuple):
+    """A file that `Read` can fetch."""
+
+    checksum: str
+    size_bytes: int
+
+
+class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The syncer's answer.
+
+    Attributes:
+        error: Why the request has failed. It may still have produced files.
+        path: The run directory for `Stop`. Otherwise, the path by which ``output`` names the offered files.
+        status: The status of the run.
+        is_last: Whether the syncer is closing its port.
+        files: The offered files, by relative path.
+        output: What the command that wrote them has printed.
+    """
+
+    error: str = ""
+    path: str = ""
+    status: dict[str, Any] = {}
+    is_last: bool = False
+    files: dict[str, OfferedFile] = {}
+    output: str = ""
