@@ -37,7 +37,7 @@ SecretFile = Annotated[
 def remote_run(run: Path | str, token_file: Path | None) -> RemoteRun | None:
     """Return the run at an address, or None if ``run`` is a path."""
     if is_address(str(run)):
-        return RemoteRun(str(run), token_file, partial(typer.echo, err=True))
+        return RemoteRun.at(str(run), token_file, partial(typer.echo, err=True))
     if token_file is not None:
         raise ConfigError(f"--token-file needs HOST:PORT, but {run} is a path. Omit the option.")
     return None

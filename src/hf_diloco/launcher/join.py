@@ -5,10 +5,11 @@ import enum
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.core.masking import known_secrets
 from hf_diloco.errors import AuthenticationError, DiLoCoError, UndeliveredWorkError
 from hf_diloco.launcher.commands import Launcher, describe_devices, shared_environment
 from hf_diloco.launcher.learner import as_variables, attach_variable, start_learner
@@ -25,6 +26,9 @@ from hf_diloco.processes.output import LogFollower
 from hf_diloco.processes.target import NOT_ATTACHABLE
 from hf_diloco.storage.status_file import Status, as_status
 from hf_diloco.syncer.monitoring.formatting import num_skipped
+from hf_diloco.syncer.remote.client import RemoteRun
+from hf_diloco.syncer.remote.failures import LearnerFailure
+from hf_diloco.syncer.remote.requests import AddFailure
 
 _STATUS_EVERY_SECONDS = 2.0
 
@@ -93,6 +97,8 @@ class JoinedLearner:
         self._status = Status()
         self._token_error: AuthenticationError | None = None  # of the latest request for the status
         self._status_at = time.monotonic()
+        self._failure: LearnerFailure | None = None  # the latest one
+        self._sent_failure: LearnerFailure | None = None
 
     def request_stop(self) -> None:
         """Request a graceful stop. A second request skips the grace period. Safe to call from signal handlers."""
@@ -183,6 +189,20 @@ class JoinedLearner:
                     self._token_error = None
                 except AuthenticationError as error:
                     self._token_error = error
+            self._send_failure()
+
+    def _note_failure(self, summary: str, lines: Sequence[str]) -> None:
+        """Keep a failure for another thread to send, because a restart must not wait for the network."""
+        assert self._learner_id is not None
+        secrets = {*known_secrets(self._script, os.environ), self._token.secret}
+        self._failure = LearnerFailure(self._learner_id, summary, tuple(lines), self._status.step).cleaned(secrets)
+
+    def _send_failure(self) -> None:
+        failure = self._failure
+        if failure is not None and failure is not self._sent_failure:
+            with contextlib.suppress(DiLoCoError):  # The next call tries again.
+                RemoteRun(self._connection).ask(AddFailure(failure))
+                self._sent_failure = failure
 
     def _supervise(self, log: Path, reporter: Reporter, echo: Callable[[bytes], object]) -> JoinOutcome:
         reporter.message(f"Joining as learner {self._learner_id}: {describe_devices([self._launcher])}. Log: {log}")
@@ -190,7 +210,11 @@ class JoinedLearner:
         child = self._start(log)
         final_codes = NOT_ATTACHABLE, UndeliveredWorkError.exit_code
         worker = Worker(
-            child, max_restarts=self._max_restarts, last_merged=self._progress, final_exit_codes=final_codes
+            child,
+            max_restarts=self._max_restarts,
+            last_merged=self._progress,
+            final_exit_codes=final_codes,
+            on_failure=self._note_failure,
         )
         done = threading.Event()
         threading.Thread(target=self._follow_status, args=(done,), daemon=True).start()
@@ -214,6 +238,7 @@ class JoinedLearner:
             for text in stop_workers([worker], lambda: self._num_stop_requests, lambda: echo(output.read())):
                 echo(output.read())
                 reporter.message(text)
+        self._send_failure()
         if paths := worker.process.local_saves():
             reporter.message(local_save_warning(paths), "yellow")
         if self._num_stop_requests and worker.exit_code in (0, TERMINATED):

@@ -4,6 +4,7 @@ import abc
 import contextlib
 import datetime
 import itertools
+import os
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -14,6 +15,7 @@ from typing import Any
 import msgspec
 
 from hf_diloco.core.factories import factory_names
+from hf_diloco.core.masking import known_secrets
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.launcher.commands import CLI, as_flags, syncer_environment
 from hf_diloco.launcher.learner import as_variables
@@ -33,6 +35,7 @@ from hf_diloco.syncer.monitoring.formatting import num_skipped, shorter, start_g
 from hf_diloco.syncer.monitoring.learner_messages import LearnerMessages
 from hf_diloco.syncer.monitoring.notices import Notices
 from hf_diloco.syncer.monitoring.result import selection_lines
+from hf_diloco.syncer.remote.failures import LearnerFailure, record_failure
 from hf_diloco.syncer.status.shortfall import is_incomplete
 
 SYNCER_GRACE_SECONDS = 300.0  # without progress, while it writes and uploads a checkpoint and the model
@@ -216,8 +219,13 @@ class Supervisor(abc.ABC):
                 max_restarts=self._max_restarts,
                 last_merged=partial(self._progress_of, learner_id),
                 shown_errors=shown_errors,
+                on_failure=partial(self._record_failure, learner_id),
             )
             self.learners.append(worker)
+
+    def _record_failure(self, learner_id: int, summary: str, lines: Sequence[str]) -> None:
+        failure = LearnerFailure(learner_id, summary, tuple(lines), self.directory.load_status().step)
+        record_failure(self.directory.path, failure.cleaned(known_secrets(sys.argv, os.environ)))
 
     def _progress_of(self, learner_id: int) -> object:
         return self.notices.merged.get(learner_id), self._num_skipped

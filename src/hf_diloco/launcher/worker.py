@@ -116,6 +116,7 @@ class Worker:
         shown_errors: Errors that were already reported. Share it between workers to print each traceback only once.
         confirms_stop: Returns whether exit code 1 means a graceful stop rather than an error. Used for the syncer.
         final_exit_codes: The exit codes after which the process is not restarted.
+        on_failure: Receives the cause of each failure and the last lines of the log, before any restart.
 
     Attributes:
         exit_code: The final exit code, or None while the worker is running or waiting for a restart.
@@ -133,6 +134,7 @@ class Worker:
         shown_errors: set[str] | None = None,
         confirms_stop: Callable[[], bool] = lambda: False,
         final_exit_codes: Sequence[int] = (NOT_ATTACHABLE,),
+        on_failure: Callable[[str, Sequence[str]], object] | None = None,
     ) -> None:
         self.process = process
         self.name = process.name
@@ -142,6 +144,7 @@ class Worker:
         self.was_stopped = False
         self._confirms_stop = confirms_stop
         self._final_exit_codes = final_exit_codes
+        self._on_failure = on_failure
         self._policy = RestartPolicy(max_restarts)
         self._last_merged = last_merged
         self._merged_before = last_merged()
@@ -209,6 +212,8 @@ class Worker:
         policy = self._policy
         tail = self.process.tail()
         failure = self.process.failure()
+        if self._on_failure is not None:
+            self._on_failure(" ".join(self.explain_failure()) or meaning(code), tail.lines)
         was_killed = code == NODE_LOST or 128 < code <= 128 + signal.SIGRTMAX
         is_refused = not was_killed and self.process.cause().is_final
         may_recover = was_killed or not (self._only_after_signals or is_refused or code in self._final_exit_codes)

@@ -164,7 +164,7 @@ def interrupt_export(port):
         if num_bytes > 1 << 19:
             raise KeyboardInterrupt
 
-    download = Download(RemoteRun(port.address, port.directory.token), Path("model"), interrupt)
+    download = Download(RemoteRun.at(port.address, port.directory.token), Path("model"), interrupt)
     with pytest.raises(KeyboardInterrupt):
         download.fetch(requests.Export(download.ticket))
     assert not Path("model").exists()
@@ -216,7 +216,7 @@ def test_export_leaves_room_for_the_next_checkpoint(hf_diloco, port, exports, mo
 
 
 def test_unfetched_exports_do_not_pile_up(port, exports, monkeypatch):
-    run = RemoteRun(port.address, port.directory.token)
+    run = RemoteRun.at(port.address, port.directory.token)
     for ticket in "abcd":
         run.ask(requests.Export(ticket))
     assert (len(exports), len(os.listdir(port.directory.downloads))) == (4, 2)
@@ -227,7 +227,7 @@ def test_unfetched_exports_do_not_pile_up(port, exports, monkeypatch):
 
 def test_invalid_request_is_explained(port):
     with pytest.raises(DiLoCoError, match="checkpoint"):
-        RemoteRun(port.address, port.directory.token).ask(requests.Export("a", checkpoint=-1))
+        RemoteRun.at(port.address, port.directory.token).ask(requests.Export("a", checkpoint=-1))
 
 
 def test_remote_export_and_report_equal_the_local_ones(hf_diloco, open_port, tmp_path):

@@ -13,6 +13,7 @@ from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.tape import read_events
+from hf_diloco.syncer.remote.failures import read_failures
 from hf_diloco.syncer.remote.requests import Report
 
 
@@ -50,7 +51,7 @@ def report(
         timeline.use_totals_of(status, run_dir)
     target = out or directory.path / "report.html"
     try:
-        target.write_text(page(timeline, run_dir.resolve().name), encoding="utf-8")
+        target.write_text(page(timeline, run_dir.resolve().name, read_failures(directory.path)), encoding="utf-8")
     except OSError as error:
         raise DiLoCoError(f"The report cannot be written: {error}. Choose another path with --out.") from error
     typer.echo(f"The report is in {target}")

@@ -36,12 +36,15 @@ from hf_diloco.syncer.monitoring.formatting import shorter
 from hf_diloco.syncer.monitoring.metrics import serve
 from hf_diloco.syncer.monitoring.result import selection_lines
 from hf_diloco.syncer.monitoring.tracking import Tracking
+from hf_diloco.syncer.remote.failures import read_failures
 from hf_diloco.syncer.remote.service import RemoteService
 from hf_diloco.syncer.status.findings import left_out_lines
 from hf_diloco.syncer.status.shortfall import find_shortfall, is_incomplete
 
 if TYPE_CHECKING:
     from hf_diloco.syncer.service import Syncer
+
+logger = logging.getLogger(__name__)
 
 _REFRESH_SECONDS = 0.5
 _INCOMPLETE = 78  # the exit code of a finished run whose model lacks something
@@ -275,7 +278,12 @@ def _watch(
 ) -> None:
     """Update the display and the trackers from the status file."""
     has_printed_instructions, last_written = False, directory.load_status().time  # written by the previous process
+    failures = read_failures(directory.path)
     while not stopped.wait(_REFRESH_SECONDS):
+        earlier, failures = failures, read_failures(directory.path)
+        for failure in failures:
+            if failure not in earlier:
+                logger.warning("[syncer] %s", failure.headline)
         status = directory.load_status()
         if status.time in (None, last_written):
             continue

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.storage import status_file
 from hf_diloco.storage.resume_command import resume_advice
@@ -17,6 +19,7 @@ from hf_diloco.storage.status_file import Status, as_status
 from hf_diloco.syncer.monitoring.formatting import plain_lines
 from hf_diloco.syncer.monitoring.periodic import PeriodicStatus
 from hf_diloco.syncer.monitoring.result import kept_model_lines
+from hf_diloco.syncer.remote.failures import LearnerFailure, failure_lines, read_failures
 from hf_diloco.systems import is_linux
 
 
@@ -35,6 +38,7 @@ def show_status(run: str, *, watch: bool = False, as_json: bool = False, token_f
     """
     run_dir = Path(run)
     was_silent = False
+    shown_failures: list[LearnerFailure] = []
     periodic = PeriodicStatus()
     new_notices: Callable[[], list[str]] = list
     if watch:
@@ -54,12 +58,16 @@ def show_status(run: str, *, watch: bool = False, as_json: bool = False, token_f
                 print(json.dumps(found), flush=True)
                 continue
             status = as_status(found)
+            failures = msgspec.convert(found.get("failures", []), list[LearnerFailure])
+            new_failures = failure_lines([one for one in failures if one not in shown_failures])
+            shown_failures = failures
             if display is None:
                 is_last = not watch or status.state in status_file.OVER
-                for line in (*new_notices(), *(plain_lines(status) if is_last else periodic.due(status))):
+                lines = plain_lines(status) if is_last else periodic.due(status)
+                for line in (*new_notices(), *lines, *new_failures):
                     print(line, flush=True)
             else:
-                for notice in new_notices():
+                for notice in (*new_notices(), *new_failures):
                     display.message(notice, style="yellow")
                 display.update(status)
             is_silent = run_dir.exists() and (status.state == "stopped" or status.written_at is not None)
@@ -105,7 +113,8 @@ def statuses(
 
 def ask_status(run: str, token_file: Path | None = None) -> dict[str, Any]:
     """Fetch the status from a run directory or syncer address. Return an empty dict if there is no status yet."""
-    return _ask(run, token_file) if is_address(run) else _read(Path(run))
+    values, failures = _ask(run, token_file) if is_address(run) else (_read(Path(run)), read_failures(Path(run)))
+    return values | {"failures": msgspec.to_builtins(failures)} if values and failures else values
 
 
 def is_address(run: str) -> bool:
@@ -113,10 +122,13 @@ def is_address(run: str) -> bool:
     return run.rpartition(":")[2].isdigit() and not Path(run).exists()
 
 
-def _ask(address: str, token_file: Path | None) -> dict[str, Any]:
+def _ask(address: str, token_file: Path | None) -> tuple[dict[str, Any], list[LearnerFailure]]:
     from hf_diloco.syncer.remote.client import RemoteRun
+    from hf_diloco.syncer.remote.requests import ListFailures
 
-    return RemoteRun(address, token_file).read_status()
+    run = RemoteRun.at(address, token_file)
+    values = run.read_status()
+    return values, run.persist(lambda: run.ask(ListFailures())).failures if values else []
 
 
 def _read(run_dir: Path) -> dict[str, Any]:

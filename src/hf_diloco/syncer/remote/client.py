@@ -1,6 +1,6 @@
 """Sends requests to a syncer on another machine, and continues them after a broken link."""
 
-import math
+import logging
 import shlex
 import time
 from collections.abc import Callable, Iterator
@@ -18,6 +18,8 @@ from hf_diloco.links.port.token import SYNCER_SECRET_PREFIX, Token, read_token
 from hf_diloco.storage.status_file import Status, as_status, without_live_values
 from hf_diloco.syncer.remote.requests import OperatorRequest, Read, Reply, Request
 
+logger = logging.getLogger(__name__)
+
 _ANSWER_SECONDS = 5.0
 _SILENT_SECONDS = 30.0  # after which a connection counts as broken
 _RETRY_SECONDS = 0.5
@@ -29,23 +31,30 @@ class BrokenLinkError(SyncerUnreachableError):
 
 
 class RemoteRun:
-    """A run whose syncer listens at ``address``.
+    """A run whose syncer may be on another machine.
 
     Args:
-        address: ``HOST:PORT``.
-        token_file: A copy of the auth token or of the syncer secret. By default, the environment names them.
+        plugin: The address, the join timeout, and as its token either the auth token or the syncer secret.
         report: Receives a message when the link breaks.
+        uses_environment: Whether a syncer secret in the environment stands in where that token is missing or too weak.
     """
 
     def __init__(
-        self, address: str, token_file: Path | None = None, report: Callable[[str], object] = lambda _: None
+        self, plugin: DiLoCoPlugin, report: Callable[[str], object] = logger.info, *, uses_environment: bool = False
     ) -> None:
-        given: dict[str, Any] = {"token_file": str(token_file), "token": None} if token_file else {}
-        self.address = address
-        self._plugin = DiLoCoPlugin(syncer=address, learner_id=0, **given)
-        self._token_file = token_file
+        self.address = str(plugin.syncer)
+        self._plugin = plugin
         self._report = report
-        self._heard_at = -math.inf
+        self._uses_environment = uses_environment
+        self._heard_at = time.monotonic()
+
+    @classmethod
+    def at(
+        cls, address: str, token_file: Path | None = None, report: Callable[[str], object] = logger.info
+    ) -> RemoteRun:
+        """Return the run at ``HOST:PORT``. Without a ``token_file``, the environment has the credentials."""
+        given: dict[str, Any] = {"token_file": str(token_file), "token": None} if token_file else {}
+        return cls(DiLoCoPlugin(syncer=address, learner_id=0, **given), report, uses_environment=not token_file)
 
     def read_status(self) -> dict[str, Any]:
         """Return the status as a dict, which is empty while the syncer is starting."""
@@ -122,7 +131,7 @@ class RemoteRun:
         """Return the kind of connection and its token. Without the syncer secret, the syncer explains its refusal."""
         plugin = self._plugin
         has_token = bool(plugin.token or plugin.token_file)
-        prefers_secret = not has_token or (is_operator and not self._token_file)
+        prefers_secret = self._uses_environment and (is_operator or not has_token)
         secret = syncer_secret.given_syncer_secret() if prefers_secret else None
         if secret is None:
             text = plugin.read_token()

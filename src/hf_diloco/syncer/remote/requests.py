@@ -7,6 +7,8 @@ from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta, Struct
 
+from hf_diloco.syncer.remote.failures import LearnerFailure
+
 Count = Annotated[int, Meta(ge=0, le=2**62)]
 
 
@@ -59,7 +61,17 @@ class Read(Request, frozen=True):
     offset: Count
 
 
-AnyRequest = Stop | Evict | Export | Report | Release | Read
+class AddFailure(Request, frozen=True):
+    """Store why a learner has failed."""
+
+    failure: LearnerFailure
+
+
+class ListFailures(Request, frozen=True):
+    """Send the stored failures. They are not in the status file, which every learner keeps asking for."""
+
+
+AnyRequest = Stop | Evict | Export | Report | Release | Read | AddFailure | ListFailures
 
 
 class OfferedFile(NamedTuple):
@@ -79,6 +91,7 @@ class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True):
         is_last: Whether the syncer is closing its port.
         files: The offered files, by relative path.
         output: What the command that wrote them has printed.
+        failures: The latest failure of each learner.
     """
 
     error: str = ""
@@ -87,3 +100,4 @@ class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_last: bool = False
     files: dict[str, OfferedFile] = {}
     output: str = ""
+    failures: list[LearnerFailure] = []

@@ -14,6 +14,7 @@ from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.syncer.learners.evictions import change_eviction
 from hf_diloco.syncer.remote import requests
+from hf_diloco.syncer.remote.failures import read_failures, record_failure
 from hf_diloco.syncer.remote.offers import Offers
 from hf_diloco.syncer.remote.requests import Reply
 
@@ -75,6 +76,11 @@ class RemoteService:
             case requests.Release():
                 self._offers.release(request.ticket)
                 _send(sock, Reply())
+            case requests.AddFailure():
+                record_failure(self._directory.path, request.failure)
+                _send(sock, Reply())
+            case requests.ListFailures():
+                _send(sock, Reply(failures=read_failures(self._directory.path)))
 
     def _stop(self, sock: socket.socket, timeout_seconds: float) -> None:
         with self._changed:

@@ -11,13 +11,14 @@ from plotly.graph_objects import Figure
 from plotly.offline import get_plotlyjs
 
 from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.syncer.remote.failures import LearnerFailure
 from hf_diloco.syncer.status.scores import describe_model, values_of
 from hf_diloco.tools.report import charts
 from hf_diloco.tools.report.fault_labels import display_name
 from hf_diloco.tools.report.timeline import Incident, IncidentKind, Timeline
 
 
-def page(timeline: Timeline, title: str) -> str:
+def page(timeline: Timeline, title: str, failures: Sequence[LearnerFailure] = ()) -> str:
     """Render the HTML report. The run must have at least one merge."""
     tokens, status = timeline.tokens, timeline.status
     learner_ids = {span.learner_id for span in timeline.spans}
@@ -57,7 +58,13 @@ def page(timeline: Timeline, title: str) -> str:
         incidents_note="Ordered by lost tokens, and then by time. "
         "Detection time is an upper bound, measured from the learner's last recorded activity.",
         incidents=_table(ranked),
+        failures="".join(map(_failure, reversed(failures))),
     )
+
+
+def _failure(failure: LearnerFailure) -> str:
+    log = escape("\n".join(failure.lines))
+    return f'<section><h2>{escape(failure.headline)}</h2><pre class="scroll">{log}</pre></section>'
 
 
 def _position(timeline: Timeline) -> str:
