@@ -144,7 +144,7 @@ REVERTS = {
         AUTOATTACH + "hooks.py", "if trains_later():", "if False:", "integrations/test_runner.py", "second_stage"
     ),
     "secrets: other runs are not uploaded to Ray": Revert(
-        "launcher/ray/upload.py",
+        "launcher/private_files.py",
         "_private_paths(path, run_dirs, parents)",
         "()",
         "launcher/test_ray_upload.py",

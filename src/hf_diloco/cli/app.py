@@ -64,7 +64,7 @@ COMMANDS = (
     "doctor", "replay", "export", "simulate", "chaos", "guard",
 )  # fmt: skip
 _NEED_NO_ARGUMENTS = ("doctor", "simulate", "chaos")
-_END_WITH_SCRIPT = ("launch", "join", "chaos", "guard")  # All arguments after a script belong to it, even --help.
+_END_WITH_SCRIPT = ("launch", "syncer", "join", "chaos", "guard")  # All arguments after it are its own, even --help.
 _SET_TRANSPORT = ("join", "syncer", "shard", "doctor", "replay", "chaos")  # `launch` passes the option to `Run`
 
 

@@ -80,6 +80,10 @@ def _panel_of(name: str) -> str | None:
 Script = Annotated[
     str, typer.Argument(metavar="SCRIPT", help="Training script, module (with -m), or command such as `trl sft`.")
 ]
+OptionalScript = Annotated[
+    str | None,
+    typer.Argument(metavar="[SCRIPT]", help="Training script, module (with -m), or command such as `trl sft`."),
+]
 ScriptArgs = Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="Arguments passed to SCRIPT.")]
 Module = Annotated[bool, typer.Option("--module", "-m", help="Run SCRIPT as a module, like `python -m`.")]
 NoAttach = Annotated[

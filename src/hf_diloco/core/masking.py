@@ -30,6 +30,9 @@ _NAME_WITHIN_VALUE = re.compile(r"""(?<![\w.-])(--[\w.-]+(?=\s)|[\w.-]+(?=["']?\
 _NAMED_VALUE = re.compile(r"""(?<![\w.-])([\w.-]++)["']?\s*[=:]\s*|(?<![\w.-])(--[\w.-]++)["']?,?\s+(?!--)""")
 _VALUE = re.compile(r"""(?:Bearer |Basic )?(?:"[^"\n]*"|'[^'\n]*'|[^\s,]+)""")
 _KEY_LINE = re.compile(r"(?m)^\s*[A-Za-z0-9+/]{60,}=*$")  # of a PEM file
+# In source code, these tell a key and a password from a name or an expression.
+_KEY_LITERAL = re.compile(r"""["']?(?=[A-Za-z+/]*\d)[A-Za-z0-9+/=]{20,}["')]*""")
+_PASSWORD_LITERAL = re.compile(r"""["'][^\s{$<]{6,}["']|(?=\D*\d)[^\s{$<(.\[]{6,}""")
 _MIN_SECRET_LENGTH = 6  # Replacing a shorter value everywhere would garble a text.
 _MASK = "***"
 
@@ -77,6 +80,18 @@ def masked_text(text: str, secrets: Collection[str] = ()) -> str:
         if value and _is_secret(name[1] or name[2], value[0]):
             text = text[: value.start()] + _MASK + text[value.end() :]
     return text
+
+
+def holds_credential(line: str) -> bool:
+    """Return whether a line of code or settings has the value of a credential, as opposed to a reference to one."""
+    if any(is_secret_value(word) and not re.search("[{$<]", word) for word in line.split()):
+        return True
+    for found in _NAMED_VALUE.finditer(line):
+        name, value = found[1] or found[2], _VALUE.match(line, found.end())
+        literal = _PASSWORD_LITERAL if name.lower().endswith(("password", "secret")) else _KEY_LITERAL
+        if value and _is_secret_name(name) and literal.fullmatch(value[0]):
+            return True
+    return False
 
 
 def is_secret_value(text: str) -> bool:

@@ -27,18 +27,29 @@ def join_command(address: str, token_file: str, arguments: Sequence[str] = ("tra
     return masked_command(["hf-diloco", "join", address, "--token-file", token_file, *arguments])
 
 
+def job_command(address: str, token: str, arguments: Sequence[str] = ()) -> str:
+    """Return the line that adds a machine to a run that holds its job. A variable does not show in the process list."""
+    command = shlex.join(["hf-diloco", "join", address, "--fetch-job", *arguments])
+    return f"HF_DILOCO_TOKEN={shlex.quote(token)} {command}"
+
+
 def own_command() -> str:
     """Return the shell-quoted `hf-diloco` command that started this process, without its secrets."""
     return masked_command(["hf-diloco", *sys.argv[1:]])
 
 
-def join_instructions(address: str, directory: RunDirectory, num_syncer_shards: int = 1, **factories: str) -> str:
-    """Return instructions for connecting learners and additional syncer shards to the syncer at `address`."""
+def join_instructions(
+    address: str, directory: RunDirectory, num_syncer_shards: int = 1, token: str | None = None, **factories: str
+) -> str:
+    """Return instructions for connecting learners and additional syncer shards to the syncer at `address`.
+
+    The line that fetches a job contains the `token`. Without one, the instructions say how to print that line.
+    """
     host, port = split_address(address)
     if is_loopback(host) and not directory.advertised.exists():
         return (
             f"The syncer at {address} accepts local connections only. Use --listen 0.0.0.0:29600 for other machines.\n"
-            f"{_learner_commands(address, str(directory.token), directory)}"
+            f"{_job_line(address, directory, token) or _learner_commands(address, str(directory.token), directory)}"
         ) + _shard_instructions(address, directory, num_syncer_shards, host, str(directory.token), factories)
     others: list[str] = []
     if directory.advertised.exists():
@@ -51,12 +62,24 @@ def join_instructions(address: str, directory: RunDirectory, num_syncer_shards: 
         f"  {shlex.join(['scp', f'{socket.gethostname()}:{directory.token}', TOKEN_COPY])}",
         _learner_commands(address, TOKEN_COPY, directory),
     ]
+    if job_line := _job_line(address, directory, token):
+        lines = [job_line]
     if others:
         lines.append(f"If {address} is unreachable, try this machine's other addresses: {', '.join(others)}.")
     wildcard = "::" if address.startswith("[") else "0.0.0.0"
     return "\n".join(lines) + _shard_instructions(
         address, directory, num_syncer_shards, wildcard, TOKEN_COPY, factories
     )
+
+
+def _job_line(address: str, directory: RunDirectory, token: str | None) -> str:
+    if not directory.job.exists():
+        return ""
+    if token is None:
+        command = shlex.join(["hf-diloco", "status", str(directory.path), "--join"])
+        return f"The line that adds a machine contains the auth token, so it is not logged. To print it:\n  {command}"
+    command = job_command(address, token, epochs_option(directory))
+    return f"To add a machine, paste this line there. It contains the auth token:\n  {command}"
 
 
 def _learner_commands(address: str, token_file: str, directory: RunDirectory) -> str:

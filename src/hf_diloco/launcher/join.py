@@ -10,8 +10,9 @@ from pathlib import Path
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.masking import known_secrets
-from hf_diloco.errors import AuthenticationError, DiLoCoError, UndeliveredWorkError
-from hf_diloco.launcher.commands import Launcher, describe_devices, shared_environment
+from hf_diloco.errors import AuthenticationError, ConfigError, DiLoCoError, UndeliveredWorkError
+from hf_diloco.launcher.commands import Launcher, describe_devices, shared_environment, training_command
+from hf_diloco.launcher.job.fetching import fetch_job
 from hf_diloco.launcher.learner import as_variables, attach_variable, start_learner
 from hf_diloco.launcher.outcome import local_save_warning
 from hf_diloco.launcher.reporter import Reporter
@@ -25,7 +26,7 @@ from hf_diloco.processes.learner_processes import TERMINATED
 from hf_diloco.processes.output import LogFollower
 from hf_diloco.processes.target import NOT_ATTACHABLE
 from hf_diloco.storage.status_file import Status, as_status
-from hf_diloco.syncer.monitoring.formatting import num_skipped
+from hf_diloco.syncer.monitoring.formatting import num_skipped, word
 from hf_diloco.syncer.remote.client import RemoteRun
 from hf_diloco.syncer.remote.failures import LearnerFailure
 from hf_diloco.syncer.remote.requests import AddFailure
@@ -49,7 +50,7 @@ class JoinedLearner:
     Args:
         connection: The syncer's address, the auth token and the join timeout.
         launcher: The learner's processes and devices.
-        script: The training command and its arguments.
+        script: The training command and its arguments, or None to download and run the job of the run.
         learner_id: An explicit id, or None to have one assigned.
         state_dir: Directory for the log and for the identity file that preserves the assigned id across restarts.
             Defaults to a separate directory for each run.
@@ -59,14 +60,14 @@ class JoinedLearner:
         attach: `"loop"` or `"trainer"` to select which training of the script joins the run.
 
     Raises:
-        ConfigError: The auth token is missing or malformed.
+        ConfigError: The auth token is missing or malformed, or cannot authenticate a job.
     """
 
     def __init__(
         self,
         connection: DiLoCoPlugin,
         launcher: Launcher,
-        script: list[str],
+        script: list[str] | None,
         *,
         learner_id: int | None,
         state_dir: Path | None,
@@ -78,7 +79,12 @@ class JoinedLearner:
         self._connection = connection
         self._token = read_token(connection.read_token())
         self._launcher = launcher
-        self._script = script
+        if script is None and not self._token.fingerprint:
+            raise ConfigError("--fetch-job requires TLS. Start the syncer without --no-tls, and copy its token again.")
+        self._fetches_job = script is None
+        self._script = script or []
+        self._attaches = bool(attach)
+        self._working_directory: Path | None = None
         self._learner_id = learner_id
         self._state_dir = state_dir
         self._run_id = ""
@@ -121,6 +127,8 @@ class JoinedLearner:
             reporter.message("The run has already finished training. There is nothing to join.")
             return JoinOutcome.FINISHED
         state_dir = self._state_dir or default_state_dir(self._run_id, self._token.secret)
+        if self._fetches_job:
+            self._fetch_job(state_dir / "job", reporter)
         with contextlib.ExitStack() as stack:
             try:
                 state_dir.mkdir(parents=True, exist_ok=True)
@@ -136,6 +144,15 @@ class JoinedLearner:
             if not self._wait.retry(lambda: self._request_id(identity, reporter), reporter.message):
                 return JoinOutcome.STOPPED
             return self._supervise(state_dir / f"learner-{self._learner_id}.log", reporter, echo)
+
+    def _fetch_job(self, directory: Path, reporter: Reporter) -> None:
+        job = fetch_job(RemoteRun(self._connection, reporter.message), directory)
+        reporter.message(f"Running the run's job in {directory}: {word(job, 10_000)}")
+        for warning in job.package_warnings():
+            reporter.message(word(warning, 10_000), "yellow")
+        self._working_directory = directory
+        with contextlib.chdir(directory):
+            self._script = training_command(job.words(), attach=self._attaches)
 
     def _wait_for_status(self, reporter: Reporter) -> bool:
         """Fetch the status of the run. Return False if the user requests a stop in the meantime."""
@@ -262,4 +279,12 @@ class JoinedLearner:
         environment = as_variables(num_shards=self._status.num_shards) | shared_environment([launcher])
         environment |= self._variables | as_variables(learner_id=self._learner_id) | launcher.environment
         name = f"Learner {self._learner_id}"
-        return start_learner(name, launcher, self._script, log, environment, grace_seconds=self._grace_seconds)
+        return start_learner(
+            name,
+            launcher,
+            self._script,
+            log,
+            environment,
+            grace_seconds=self._grace_seconds,
+            working_directory=self._working_directory,
+        )

@@ -41,6 +41,7 @@ from hf_diloco.systems import fcntl
 
 logger = logging.getLogger(__name__)
 
+JOB_NAME = "job.tar.gz"
 _HEARTBEAT_WAIT_SECONDS = 3.0  # a live syncer writes its status every second
 _LOCKED = (errno.EWOULDBLOCK, errno.EACCES)
 _NUM_LOCK_ATTEMPTS = 4  # `is_in_use` holds the lock for an instant
@@ -85,6 +86,7 @@ class RunDirectory:
         self.certificate = self.path / "certificate.pem"  # with its private key
         self.syncer_secret = self.path / "syncer-secret"  # both of them, for commands on other machines
         self.downloads = self.path / ".downloads"  # exports and reports that such a command is fetching
+        self.job = self.path / JOB_NAME  # the script and its files, for `join --fetch-job`
         self.model = self.path / "model"
         self.config = self.path / "config.json"
         self.status = self.path / status_file.NAME
@@ -116,7 +118,15 @@ class RunDirectory:
 
     def _create(self) -> None:
         own = [self.checkpoints, self.logs, self._lock, self.token, self.certificate, self.tape, self.format]
-        own += [self.status, self.address, self.advertised, self.mirror_position, self.run_id, self.syncer_secret]
+        own += [
+            self.status,
+            self.address,
+            self.advertised,
+            self.mirror_position,
+            self.run_id,
+            self.syncer_secret,
+            self.job,
+        ]
         own += [self.path, *self.path.parents]
         self._created = [path for path in own if not exists(path)]
         try:

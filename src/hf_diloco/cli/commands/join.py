@@ -48,7 +48,7 @@ def _exit_code_option(text: str) -> Any:
 
 def join(
     address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of the syncer.")],
-    script: options.Script,
+    script: options.OptionalScript = None,
     script_args: options.ScriptArgs = None,
     token_file: Annotated[
         Path | None,
@@ -58,6 +58,14 @@ def join(
             help="The auth token: a copy of the file `token` in the syncer's run directory.",
         ),
     ] = None,
+    fetch_job: Annotated[
+        bool,
+        typer.Option(
+            "--fetch-job",
+            help="Download the run's script and files, and run them in place of SCRIPT. This lets the syncer's owner "
+            "run any code on this machine.",
+        ),
+    ] = False,
     learner_id: Annotated[
         int | None,
         typer.Option(
@@ -113,7 +121,13 @@ def join(
     completion, 78 if a restart would not help, and by default 1 otherwise.
     """
     split_address(address, name="HOST:PORT")
-    command = training_command(options.script_command(script, script_args, module), attach=not no_attach)
+    if fetch_job and (script is not None or module):
+        raise ConfigError("--fetch-job runs the script that the run holds. Omit either it or your own script.")
+    if not fetch_job and script is None:
+        raise ConfigError("Pass the training script, or --fetch-job to run the one that the syncer was started with.")
+    command = None
+    if script is not None:
+        command = training_command(options.script_command(script, script_args, module), attach=not no_attach)
     token: dict[str, Any] = {"token_file": str(token_file), "token": None} if token_file else {}
     length: dict[str, Any] = {} if epochs is None else {"epochs": epochs}
     section = read_config_file(accelerate_config).section if accelerate_config else {}

@@ -1,5 +1,6 @@
 """Implements the ``hf-diloco status`` command."""
 
+import contextlib
 import os
 from pathlib import Path
 from typing import Annotated
@@ -7,11 +8,13 @@ from typing import Annotated
 import typer
 
 from hf_diloco.cli.remote import TokenFile, remote_run
+from hf_diloco.config import read_secret_file
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import NO_SYNCER, OVER, STARTING, Status, as_status
 from hf_diloco.syncer.monitoring.formatting import network_of_learner, rate, size
-from hf_diloco.syncer.monitoring.status import ask_status, is_address, show_status
+from hf_diloco.syncer.monitoring.status import ask_status, show_status
+from hf_diloco.syncer.remote.requests import GetJob
 
 
 def status(
@@ -34,7 +37,7 @@ def status(
 
 def _how_to_join(run: str, token_file: Path | None) -> str:
     """Return the command that adds a learner, with its estimated throughput and traffic."""
-    from hf_diloco.launcher.instructions import TOKEN_COPY, join_command, join_instructions  # slow to import
+    from hf_diloco.launcher.instructions import TOKEN_COPY, job_command, join_command, join_instructions
 
     found = as_status(ask_status(run, token_file))
     if not found or found.state == STARTING:
@@ -43,11 +46,16 @@ def _how_to_join(run: str, token_file: Path | None) -> str:
         raise DiLoCoError(f"The run in {run} has {state}: there is no syncer to join.")
     if state == NO_SYNCER:
         raise DiLoCoError(f"The syncer of {run} is not running. Restart it before adding a learner.")
-    if is_address(run):
+    if remote := remote_run(run, token_file):
         command = join_command(run, str(token_file or os.environ.get("HF_DILOCO_TOKEN_FILE", TOKEN_COPY)))
         lines = f"Start your training script on this machine:\n  {command}"
+        with contextlib.suppress(DiLoCoError):  # The run holds no job.
+            remote.ask(GetJob())
+            lines = f"To add a machine, paste this line there:\n  {job_command(run, remote.auth_token())}"
     else:
-        lines = join_instructions(found.address, RunDirectory(run, create=False))
+        directory = RunDirectory(run, create=False)
+        token = read_secret_file(directory.token) if directory.job.exists() else None
+        lines = join_instructions(found.address, directory, token=token)
     lines += "\nTo replace a learner that is gone, add --learner-id with its id."
     if found.num_shards and sum(row.is_connected for row in found.learners) >= found.num_shards:
         lines += (

@@ -13,13 +13,14 @@ import typer
 from rich.console import Console
 
 from hf_diloco.cli import options
-from hf_diloco.config import split_address
+from hf_diloco.config import read_secret_file, split_address
 from hf_diloco.core.factories import factory_names
 from hf_diloco.core.quality_warnings import outdated_tensors_warning
 from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.epochs import store_epochs
 from hf_diloco.launcher.instructions import join_instructions, own_command
+from hf_diloco.launcher.job.packing import pack_job
 from hf_diloco.launcher.job_options import JobOptions, metrics_address
 from hf_diloco.launcher.outcome import RunResult, caveats, cleanup_advice, progress_lines
 from hf_diloco.links.port.address_file import advertised_address
@@ -56,6 +57,9 @@ def syncer(
     listen: Annotated[str, options.job_option("listen", show_default=False)],
     run_dir: Annotated[Path, options.job_option("run_dir", show_default=False)],
     settings: dict[str, Any],
+    script: options.OptionalScript = None,
+    script_args: options.ScriptArgs = None,
+    module: options.Module = False,
     go_back_to: Annotated[
         int | None, options.rollback_option("--go-back-to", note="Repeating the command does not repeat the rollback.")
     ] = None,
@@ -92,6 +96,9 @@ def syncer(
 ) -> None:
     """Start only the syncer, and print the command that adds a learner.
 
+    With SCRIPT, the run stores it as its job, with ARGS and up to 100 MB of files from the current directory, for
+    `hf-diloco join --fetch-job`. Credentials and what .gitignore lists are left out.
+
     When training ends, the syncer writes the global model to DIR/model and exits. After Ctrl-C or SIGTERM, it saves
     the current model and exits with code 1, and the learners keep training. `hf-diloco stop` stops them too. A run
     that has finished with an incomplete model exits with 78, and the summary gives the remedy. Such a model lacks
@@ -102,6 +109,10 @@ def syncer(
     """
     host, port = parse_listen(listen)
     JobOptions(epochs=run_epochs, metrics_port=metrics_port)  # validates them
+    if script is not None and no_tls:
+        raise ConfigError("Machines fetch a job only over TLS. Omit --no-tls, or give the script to `hf-diloco join`.")
+    if module and script is None:
+        raise ConfigError("-m needs the name of a module.")
     if advertise:
         advertised_address(advertise, port)
     directory = RunDirectory(run_dir)
@@ -119,6 +130,9 @@ def syncer(
         if advertise:
             directory.advertised.write_text(advertise, encoding="utf-8")
         config = config_from_dict(settings)
+        if script is not None:
+            words = options.script_command(script, script_args, module)
+            typer.echo(_update_job(directory, words, is_continued=extend or go_back_to is not None))
         console = Console(highlight=False)
         directory.read_or_make_run_id()  # `join` asks for it before the first learner connects
         log = None if print_log else directory.logs / "syncer.log"
@@ -165,6 +179,15 @@ def syncer(
         raise typer.Exit(stopped_exit_code)
     if not launched and is_incomplete(directory.load_status()):
         raise typer.Exit(_INCOMPLETE)
+
+
+def _update_job(directory: RunDirectory, words: list[str], *, is_continued: bool) -> str:
+    """Store the job, unless learners may still be running an earlier one, as after a crash of the syncer."""
+    state = directory.load_status().state
+    may_change = state == "stopped" or (state == "finished" and is_continued)
+    if may_change or not (directory.job.exists() and directory.has_checkpoints):
+        return pack_job(directory, words)
+    return "The run keeps the job that it has. Edits apply when you resume it after `hf-diloco stop`, or extend it."
 
 
 def _report_result(directory: RunDirectory, *, is_continued: bool) -> None:
@@ -290,7 +313,9 @@ def _watch(
         if not has_printed_instructions:
             has_printed_instructions = True
             factories = factory_names(config_to_dict(config))
-            display.message(join_instructions(status.address, directory, status.syncer_shards or 1, **factories))
+            # Output that goes to a file or a journal must not contain the token.
+            token = read_secret_file(directory.token) if sys.stdout.isatty() and directory.job.exists() else None
+            display.message(join_instructions(status.address, directory, status.syncer_shards or 1, token, **factories))
         if not is_briefly_busy(directory.path, status.written_at):
             display.update(status)
         if tracking:

@@ -21,7 +21,7 @@ from hf_diloco.storage.mirror.final_model import inherit_model, upload_model
 from hf_diloco.storage.mirror.ownership import Owner, own_position, register_owner
 from hf_diloco.storage.mirror.store import Manifest, Position, Store
 from hf_diloco.storage.rollback import has_all_fragments
-from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import JOB_NAME, RunDirectory
 from hf_diloco.storage.run_format import RUN_FORMAT
 from hf_diloco.storage.spike_checkpoint import read_spikes, write_spikes
 
@@ -33,6 +33,7 @@ _SMALL_FILES = (
     "format.json",
     "run-id",
     "epochs",
+    JOB_NAME,
     "learner_ids.json",
     "rollback.json",
     "clock.json",

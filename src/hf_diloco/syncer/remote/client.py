@@ -127,6 +127,10 @@ class RemoteRun:
                     self._report(f"The link has broken ({error}). Trying again for {timeout:g} s...")
             time.sleep(_RETRY_SECONDS)
 
+    def auth_token(self) -> str:
+        """Return the token that a learner needs, also if this object has the syncer secret."""
+        return ".".join(filter(None, self._credentials(is_operator=False)[1]))
+
     def _credentials(self, *, is_operator: bool) -> tuple[bytes, Token]:
         """Return the kind of connection and its token. Without the syncer secret, the syncer explains its refusal."""
         plugin = self._plugin

@@ -31,7 +31,7 @@ _NICENESS = 5
 _MAX_ERROR_LENGTH = 2000
 
 
-def describe_file(path: Path) -> OfferedFile:
+def _describe_file(path: Path) -> OfferedFile:
     """Return the checksum and the size of a file."""
     return OfferedFile(checksum_of(path), path.stat().st_size)
 
@@ -54,6 +54,7 @@ class Offers:
     def __init__(self, directory: RunDirectory) -> None:
         self._directory = directory
         self._offers: dict[Export | Report, _Offer] = {}
+        self._job = _Offer(directory.path, Future())
         self._lock = threading.Lock()
         self._writer = ThreadPoolExecutor(1, "hf-diloco offers")
         self._process: subprocess.Popen[str] | None = None
@@ -73,10 +74,20 @@ class Offers:
             self._offers[request].used_at = time.monotonic()
             return self._offers[request].reply
 
+    def offer_job(self) -> Reply:
+        """Offer the job, which stays the same for as long as the syncer runs. Raise `DiLoCoError` if there is none."""
+        job = self._directory.job
+        if not job.exists():
+            raise DiLoCoError("This run holds no job. Pass your script to `hf-diloco syncer`, or omit --fetch-job.")
+        with self._lock:
+            if not self._job.reply.done():
+                self._job.reply.set_result(Reply(files={job.name: _describe_file(job)}))
+        return self._job.reply.result()
+
     def send(self, sock: socket.socket, request: Read) -> None:
         """Send the rest of a file, if it is on offer."""
         with self._lock:
-            offer = next((one for one in self._offers.values() if request.checksum in one.files()), None)
+            offer = next((one for one in (self._job, *self._offers.values()) if request.checksum in one.files()), None)
         if offer is None:
             return
         with offer.files()[request.checksum].open("rb") as file:
@@ -124,7 +135,7 @@ class Offers:
             else:
                 path.mkdir()
                 output, error = self._run("report", f"--out={path / 'report.html'}", str(self._directory.path))
-            files = {str(one.relative_to(path)): describe_file(one) for one in path.rglob("*") if one.is_file()}
+            files = {str(one.relative_to(path)): _describe_file(one) for one in path.rglob("*") if one.is_file()}
         except (OSError, ValueError, DiLoCoError) as problem:
             return Reply(error=f"On the syncer's host: {problem}")
         return Reply(error=error, path=str(path), files=files, output=output)

@@ -48,6 +48,10 @@ class Report(Request, frozen=True):
     ticket: str
 
 
+class GetJob(Request, frozen=True):
+    """Offer the run's job. No request can change it."""
+
+
 class Release(Request, frozen=True):
     """Delete the files of a ticket."""
 
@@ -71,7 +75,7 @@ class ListFailures(Request, frozen=True):
     """Send the stored failures. They are not in the status file, which every learner keeps asking for."""
 
 
-AnyRequest = Stop | Evict | Export | Report | Release | Read | AddFailure | ListFailures
+AnyRequest = Stop | Evict | Export | Report | GetJob | Release | Read | AddFailure | ListFailures
 
 
 class OfferedFile(NamedTuple):

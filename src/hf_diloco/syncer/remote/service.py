@@ -71,6 +71,8 @@ class RemoteService:
                 while not wait([reply], _HEARTBEAT_SECONDS).done:
                     sock.sendall(b"\n")
                 _send(sock, reply.result())
+            case requests.GetJob():
+                _send(sock, self._offers.offer_job())
             case requests.Read():
                 self._offers.send(sock, request)
             case requests.Release():
