@@ -36,6 +36,12 @@ def test_exit_code_distinguishes_stopped_from_finished(options, own_code, stoppe
         assert process.wait(60) == code
 
 
+def test_guarded_learners_order_a_set_alike(monkeypatch):
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    command = [*GUARD, sys.executable, "-c", "print(list(set('abcdefghijklmnop')))"]
+    assert subprocess.check_output(command) == subprocess.check_output(command)
+
+
 @pytest.mark.parametrize(("ending", "code"), [("pass", 75), ("os.kill(os.getpid(), 9)", 137), ("raise OSError", 1)])
 def test_only_a_trainer_that_exits_normally_counts_as_stopped(ending, code):
     trainer = (

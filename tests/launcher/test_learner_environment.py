@@ -53,6 +53,15 @@ def launch(*arguments, **options):
     return received()
 
 
+@pytest.mark.parametrize("own", [None, "7"])
+def test_learners_share_a_hash_seed_unless_the_user_sets_one(monkeypatch, own):
+    monkeypatch.setenv("PYTHONHASHSEED", own or "")
+    if own is None:
+        monkeypatch.delenv("PYTHONHASHSEED")
+    launch()
+    assert {call.args[3]["PYTHONHASHSEED"] for call in learner.Child.call_args_list} == {own or "0"}
+
+
 def test_run_and_join_give_a_learner_the_same_settings(tmp_path):
     expected = {
         "distribute_data": "0",

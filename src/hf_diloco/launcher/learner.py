@@ -2,7 +2,7 @@
 
 A learner's variables come from these sources, of which the later ones take precedence:
 
-1. Defaults, such as the drain time and the number of threads.
+1. Defaults, such as the drain time, the hash seed and the number of threads.
 2. The `diloco_config` section of its Accelerate config file.
 3. The environment of the command that starts it.
 4. `--env`.
@@ -17,7 +17,7 @@ from typing import Any
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.launcher.commands import Launcher
 from hf_diloco.processes.child import Child
-from hf_diloco.processes.target import LEARNER_ID_PLACEHOLDER
+from hf_diloco.processes.target import HASH_SEED, LEARNER_ID_PLACEHOLDER
 
 _DRAIN_FRACTION = 1 / 3  # of the shutdown period; the rest is for finishing the step and saving
 
@@ -49,7 +49,7 @@ def start_learner(
     """
     python = [sys.executable, *wrapper]
     standby = launcher.standby_command(script)
-    defaults = as_variables(drain_seconds=f"{_DRAIN_FRACTION * grace_seconds:g}")
+    defaults = HASH_SEED | as_variables(drain_seconds=f"{_DRAIN_FRACTION * grace_seconds:g}")
     return Child(
         name,
         [*python, *launcher.command(script, accelerate_options)],

@@ -21,6 +21,8 @@ RUNNER = "hf_diloco.integrations.runner"
 NO_ATTACH = "--no-attach"
 LEARNER_ID_PLACEHOLDER = "{learner_id}"  # in the arguments of a program
 NUM_RANKS = "HF_DILOCO_NUM_RANKS"  # set if launchers that the program runs must not add ranks
+# Without it, each process would order a set of strings differently, such as the labels in `list(set(labels))`.
+HASH_SEED = {"PYTHONHASHSEED": "0"}
 NOT_ATTACHABLE = 78  # exit code of a program that cannot become a learner (EX_CONFIG); a restart does not help
 ATTACHED = "hf-diloco: attached DiLoCoCallback"  # start of the log line that reports an attached callback
 LOOP_ATTACHED = "hf-diloco: attached to the Accelerate loop"

@@ -1,5 +1,6 @@
 """Implements the ``hf-diloco guard`` command."""
 
+import os
 import shutil
 from typing import Annotated
 
@@ -8,6 +9,7 @@ import typer
 from hf_diloco.errors import ConfigError
 from hf_diloco.processes.accelerate_launch import substitute
 from hf_diloco.processes.guard import SHUTDOWN_VARIABLE, Guard
+from hf_diloco.processes.target import HASH_SEED
 
 
 def guard(
@@ -50,4 +52,5 @@ def guard(
     if shutil.which(command[0]) is None:
         raise ConfigError(f"there is no program {command[0]!r} on PATH. Check the name, or give its full path.")
     command = substitute(command)
+    os.environ.update(HASH_SEED | os.environ)
     raise typer.Exit(Guard(command, grace_seconds, on_leash=False, stopped_exit_code=stopped_exit_code).run())

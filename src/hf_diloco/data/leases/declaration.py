@@ -56,7 +56,8 @@ def declaration_hint(spec: DataSpec, data: DatasetState, action: str) -> str:
     """Return a sentence to append to a message, which shows how to declare two datasets the same, if they can be."""
     if sharing_obstacle(spec, data):
         return ""
-    return f" If both sets hold the same examples in the same order, {action} with the variable {SAME_DATA}=1."
+    condition = "If both sets hold the same examples and label ids in the same order"
+    return f" {condition}, {action} with the variable {SAME_DATA}=1."
 
 
 def sharing_obstacle(spec: DataSpec, data: DatasetState) -> str | None:

@@ -59,8 +59,8 @@ def dataset_differences(
             "dataset",
             f"Its training set is not the run's: {first_difference(spec, other.spec)}. Examples would be trained on "
             "twice, and those that one learner holds out could be trained on by another. Use the same files and "
-            "num_proc on every machine, and seed every split and shuffle, which may need a new run. If it is meant to "
-            f"train on other data, set {OWN_DATA}=1." + declaration_hint(spec, other, _RESTART),
+            "num_proc on every machine, sort every set, and seed every split and shuffle, which may need a new run. "
+            f"If it is meant to train on other data, set {OWN_DATA}=1." + declaration_hint(spec, other, _RESTART),
         )
     elif previous is not None:
         text = f"{_describe_change(spec, previous)} The new one is read from its start."
