@@ -66,6 +66,13 @@ def test_other_length_is_refused_unless_tokens_set_it(first, second, reason):
     assert check(hello(*first), hello(*second), total_tokens=10**6).rejection_reason is None
 
 
+def test_one_refusal_names_every_difference():
+    length, rate, schedule = check(hello(), hello(800, lr=6e-3, schedule="cosine")).rejection_reason.split("\nAlso: ")
+    assert "--total-steps 800" in length
+    assert "--lr-scale 2" in rate
+    assert "is cosine, but the run's is linear" in schedule
+
+
 @pytest.mark.parametrize("warmup", [100, 34], ids=["same steps", "same ratio"])
 def test_other_batch_size_only_stretches_the_schedule(warmup):
     first, second = hello(1000, 2, distributes=False), hello(334, 2, distributes=False, warmup=warmup)

@@ -119,8 +119,8 @@ def check_learner(run: JoinedRun, learner_id: int, hello: Hello) -> Admission:
             found[result].append(difference.text)
 
     libraries = libraries_note(run.spec, hello)
-    if refused := found[Result.REFUSED] or [text + _STAGE_HINT for text in found[Result.NEW_STAGE]]:
-        return Admission(refused[0] + libraries)
+    if refused := [*found[Result.REFUSED], *(text + _STAGE_HINT for text in found[Result.NEW_STAGE])]:
+        return Admission("\nAlso: ".join(dict.fromkeys(refused)) + libraries)
     if run.data.stop_reason:
         return Admission(run.data.stop_reason)
     if harmless := found[Result.HARMLESS]:
@@ -131,7 +131,7 @@ def check_learner(run: JoinedRun, learner_id: int, hello: Hello) -> Admission:
 
 
 def _differences(run: JoinedRun, learner_id: int, hello: Hello, wrong_declaration: str | None) -> Iterator[Difference]:
-    """Yield all differences. A refusal names the first, so those that can cause others come first."""
+    """Yield all differences. A refusal names them in this order, so those that can cause others come first."""
     run_spec = run.spec
     if hello.library_version != hf_diloco.__version__:
         yield Difference(
