@@ -98,13 +98,3 @@ def test_join_waits_while_nothing_listens_behind_a_tunnel(monkeypatch, tmp_path,
 def test_join_does_not_wait_for_a_syncer_without_tls(syncer, tmp_path):
     with pytest.raises(MessageError, match="--no-tls"):
         join_with_tls(syncer.address, tmp_path)
-
-
-def test_join_ignores_the_old_status_of_a_run_that_is_being_extended(monkeypatch, tmp_path):
-    old, new = {"state": "finished", "time": 1.0}, {"state": "waiting", "time": 2.0}
-    monkeypatch.setattr(join, "ask", Mock(side_effect=[Mock(status=status) for status in ({}, old, old, new)]))
-    monkeypatch.setattr(syncer_wait, "time", Mock(monotonic=lambda: 0))
-    plugin = DiLoCoPlugin(syncer="127.0.0.1:1", learner_id=0, token=TOKEN)
-    learner = join.JoinedLearner(plugin, Mock(), [], learner_id=0, state_dir=tmp_path, max_restarts=0, grace_seconds=1)
-    assert learner._wait_for_status(Mock())
-    assert not learner._run_is_over()

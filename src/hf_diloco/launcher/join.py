@@ -121,7 +121,7 @@ class JoinedLearner:
             JoinError: The syncer is unreachable or rejects the auth token.
             DiLoCoError: The state directory is not usable.
         """
-        if not self._wait_for_status(reporter):
+        if not self._wait.retry(self._refresh_status, reporter.message):
             return JoinOutcome.STOPPED
         if self._run_is_over():
             reporter.message("The run has already finished training. There is nothing to join.")
@@ -153,22 +153,6 @@ class JoinedLearner:
         self._working_directory = directory
         with contextlib.chdir(directory):
             self._script = training_command(job.words(), attach=self._attaches)
-
-    def _wait_for_status(self, reporter: Reporter) -> bool:
-        """Fetch the status of the run. Return False if the user requests a stop in the meantime."""
-        if not self._wait.retry(self._refresh_status, reporter.message):
-            return False
-        if not (self._wait.has_seen_start and self._run_is_over()):
-            return True
-        # A syncer that extends a finished run serves the old status until it has written its first one.
-        written_at = self._status.time
-
-        def fetch_newer() -> None:
-            self._refresh_status()
-            if self._status.time == written_at:
-                raise StartingError
-
-        return self._wait.retry(fetch_newer, reporter.message)
 
     def _refresh_status(self) -> None:
         answer = ask(*self._connection.address, self._token, REQUEST_SECONDS)

@@ -225,6 +225,16 @@ def test_unfetched_exports_do_not_pile_up(port, exports, monkeypatch):
     assert os.listdir(port.directory.downloads) == []
 
 
+def test_status_of_a_finished_run_is_not_served_until_the_new_syncer_has_written_one(open_port, port):
+    port.write_status("finished")
+    extending = open_port(port.directory.path)
+    run = RemoteRun.at(extending.address, port.directory.token)
+    assert run.read_status() == {}
+    for state in ("waiting", "finished"):
+        extending.write_status(state)
+        assert run.load_status().state == state
+
+
 def test_invalid_request_is_explained(port):
     with pytest.raises(DiLoCoError, match="checkpoint"):
         RemoteRun.at(port.address, port.directory.token).ask(requests.Export("a", checkpoint=-1))

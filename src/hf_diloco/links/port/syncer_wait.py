@@ -21,13 +21,10 @@ class SyncerWait:
     Args:
         connection: The syncer's address and the join timeout.
         is_cancelled: Returns whether the user has asked to stop.
-
-    Attributes:
-        has_seen_start: Whether the syncer has answered that it is loading its run.
     """
 
     def __init__(self, connection: DiLoCoPlugin, is_cancelled: Callable[[], bool] = lambda: False) -> None:
-        self.has_seen_start = False
+        self._has_seen_start = False
         self._connection = connection
         self._is_cancelled = is_cancelled
 
@@ -49,9 +46,9 @@ class SyncerWait:
                 # This includes AuthenticationError, which is also an OSError.
                 raise
             except StartingError:
-                if not self.has_seen_start:
+                if not self._has_seen_start:
                     report(f"The syncer at {address} is still loading its run. Waiting until it is ready...")
-                    self.has_seen_start = True
+                    self._has_seen_start = True
                 time.sleep(_STARTING_RETRY_SECONDS)
                 deadline = time.monotonic() + timeout
             except (OSError, EOFError, ValueError) as error:

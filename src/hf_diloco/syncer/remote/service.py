@@ -29,6 +29,7 @@ class RemoteService:
     def __init__(self, status: Path) -> None:
         self._directory = RunDirectory(status.parent, create=False)
         self._offers = Offers(self._directory)
+        self._first_status = self._directory.load_status()
         self._is_closing = False
         self._num_followers = 0  # the `stop` commands that wait for the last status
         self._changed = threading.Condition()
@@ -37,7 +38,7 @@ class RemoteService:
         """Respond to a request. ``is_operator`` means that the peer has proved that it has the syncer secret."""
         self._offers.release()
         if "action" not in request:
-            inquiry.answer(sock, request, self._directory.status)
+            inquiry.answer(sock, request, None if self._is_starting() else self._directory.status)
             return
         sock.settimeout(_SEND_SECONDS)
         try:
@@ -58,6 +59,11 @@ class RemoteService:
             self._changed.notify_all()
             self._changed.wait_for(lambda: not self._num_followers, _LAST_STATUS_SECONDS)
         self._offers.close()
+
+    def _is_starting(self) -> bool:
+        """Return whether the status is still that of a finished run, which this syncer may be extending."""
+        first = self._first_status
+        return first.state == "finished" and self._directory.load_status().time == first.time
 
     def _carry_out(self, sock: socket.socket, request: requests.AnyRequest) -> None:
         match request:
