@@ -7,11 +7,10 @@ import msgspec
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.launcher.job.description import NAME, Description
-from hf_diloco.storage.files import checksum_of
 from hf_diloco.storage.run_directory import JOB_NAME
 from hf_diloco.syncer.remote.client import RemoteRun
 from hf_diloco.syncer.remote.download import Download
-from hf_diloco.syncer.remote.requests import GetJob
+from hf_diloco.syncer.remote.requests import GetJob, OfferedFile
 from hf_diloco.systems import fcntl
 
 
@@ -24,7 +23,7 @@ def fetch_job(run: RemoteRun, directory: Path) -> Description:
             fcntl.flock(lock, fcntl.LOCK_EX)  # Several learners of one machine share the directory.
             offered = run.persist(lambda: run.ask(GetJob())).files.get(JOB_NAME)
             is_unpacked = unpacked.exists() and (directory / NAME).exists()
-            if not (offered and is_unpacked and checksum_of(unpacked) == offered.checksum):
+            if not is_unpacked or OfferedFile.of(unpacked) != offered:
                 Download(run, fetched).fetch(GetJob(), only=JOB_NAME)
                 _replace_files(directory, unpacked, fetched)
             return msgspec.json.decode((directory / NAME).read_bytes(), type=Description)

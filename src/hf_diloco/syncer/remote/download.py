@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from hf_diloco.errors import DiLoCoError, MessageError
-from hf_diloco.storage.files import checksum_of, flush, link_or_copy, write_whole
+from hf_diloco.storage.files import flush, link_or_copy, write_whole
 from hf_diloco.syncer.remote.client import BrokenLinkError, RemoteRun
 from hf_diloco.syncer.remote.requests import OfferedFile, Read, Release, Reply, Request
 
@@ -85,7 +85,7 @@ class Download:
         complete = self._parts / "complete"
         shutil.rmtree(complete, ignore_errors=True)
         for name, file in reply.files.items():
-            if checksum_of(self._part(file)) != file.checksum:
+            if OfferedFile.of(self._part(file)) != file:
                 self._part(file).unlink()
                 self._release()  # The syncer's copy may be the damaged one.
                 raise DiLoCoError(f"The download of {name!r} is damaged, and was discarded. Repeat this command.")

@@ -20,7 +20,7 @@ from pathlib import Path
 from rich.filesize import decimal
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.storage.files import checksum_of, free_bytes
+from hf_diloco.storage.files import free_bytes
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.syncer.remote.requests import Export, OfferedFile, Read, Reply, Report
 
@@ -29,11 +29,6 @@ _MAX_OFFERS = 2
 _KEPT_SECONDS = 3600.0  # after the last request for an offer
 _NICENESS = 5
 _MAX_ERROR_LENGTH = 2000
-
-
-def _describe_file(path: Path) -> OfferedFile:
-    """Return the checksum and the size of a file."""
-    return OfferedFile(checksum_of(path), path.stat().st_size)
 
 
 @dataclass
@@ -81,7 +76,7 @@ class Offers:
             raise DiLoCoError("This run holds no job. Pass your script to `hf-diloco syncer`, or omit --fetch-job.")
         with self._lock:
             if not self._job.reply.done():
-                self._job.reply.set_result(Reply(files={job.name: _describe_file(job)}))
+                self._job.reply.set_result(Reply(files={job.name: OfferedFile.of(job)}))
         return self._job.reply.result()
 
     def send(self, sock: socket.socket, request: Read) -> None:
@@ -135,7 +130,7 @@ class Offers:
             else:
                 path.mkdir()
                 output, error = self._run("report", f"--out={path / 'report.html'}", str(self._directory.path))
-            files = {str(one.relative_to(path)): _describe_file(one) for one in path.rglob("*") if one.is_file()}
+            files = {str(one.relative_to(path)): OfferedFile.of(one) for one in path.rglob("*") if one.is_file()}
         except (OSError, ValueError, DiLoCoError) as problem:
             return Reply(error=f"On the syncer's host: {problem}")
         return Reply(error=error, path=str(path), files=files, output=output)

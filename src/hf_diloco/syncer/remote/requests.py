@@ -3,8 +3,11 @@
 A connection carries one request. Replies are lines of JSON, and an empty line says that the syncer is still working.
 """
 
+import hashlib
+from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
+import xxhash
 from msgspec import Meta, Struct
 
 from hf_diloco.syncer.remote.failures import LearnerFailure
@@ -83,6 +86,12 @@ class OfferedFile(NamedTuple):
 
     checksum: str
     size_bytes: int
+
+    @classmethod
+    def of(cls, path: Path) -> OfferedFile:
+        """Describe a file. The checksum only has to detect damage, and SHA-256 would take longer than a fast link."""
+        with path.open("rb") as file:
+            return cls(hashlib.file_digest(file, xxhash.xxh3_128).hexdigest(), path.stat().st_size)  # type: ignore[arg-type]
 
 
 class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True):
