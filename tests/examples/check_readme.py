@@ -98,6 +98,7 @@ def hosts(tmp_path_factory):
     try:
         assert processes[0].wait(800) == 0, processes[0].tail()
         command = first_command(README, "hf-diloco syncer").replace("0.0.0.0:29600", "127.0.0.1:0")
+        command = command.strip().removesuffix(" train.py")  # These learners have their own launcher and script.
         processes.append(start(f"{command} {PATIENT}", root / "syncer"))
         address = wait_until(lambda: status.exists() and json.loads(status.read_text())["address"], "the syncer")
         for host in (root / "first", root / "second"):

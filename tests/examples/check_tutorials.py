@@ -160,21 +160,22 @@ def test_recipe_is_compared_with_one_machine_at_the_planned_interval(clone, corp
 
 def test_two_hosts_train_one_model(clone, corpus):
     page = "docs/from-ddp.md"
-    shutil.copy(ROOT / "examples/pretrain_stream.py", clone / "train.py")
-    command = first_command(page, "hf-diloco syncer").replace("0.0.0.0:29600", "127.0.0.1:0")
-    run_dir = clone / re.search(r"--run-dir (\S+)", command)[1]
-    processes = [start(f"{command} {PATIENT}", clone, "syncer.log", DIRECT)]
+    folder = clone / "project"
+    folder.mkdir()
+    shutil.copy(ROOT / "examples/pretrain_stream.py", folder / "train.py")
+    for needed in ("corpus", "tokenizer"):
+        (folder / needed).symlink_to(clone / needed)
+    command = first_command(page, "hf-diloco syncer").replace("0.0.0.0:29600", f"127.0.0.1:0 {PATIENT}")
+    run_dir = folder / re.search(r"--run-dir (\S+)", command)[1]
+    processes = [start(f"{command} --dataset_name corpus {SMALL} --max_steps 50", folder, "syncer.log", DIRECT)]
     try:
-        address = wait_until(lambda: status_of(run_dir).get("address"), "the syncer")
+        address = wait_until(lambda: status_of(run_dir).get("address") or not processes[0].running(), "the syncer")
+        assert processes[0].running(), processes[0].tail()
+        assignment, command = first_command(page, "hf-diloco join HOST").replace("HOST:29600", address).split(" ", 1)
+        token = {assignment.removesuffix("=TOKEN"): (run_dir / "token").read_text().strip()}
         for name in ("first", "second"):
-            host = clone / name
-            host.mkdir()
-            shutil.copy(run_dir / "token", host)
-            for needed in ("examples", "train.py", "corpus", "tokenizer"):
-                (host / needed).symlink_to(clone / needed)
-            command = first_command(page, "hf-diloco join HOST").replace("HOST:29600", address)
-            command += f" --dataset_name corpus {SMALL} --max_steps 50"
-            processes.append(start(command, host, "join.log", DIRECT, forks=True))
+            (clone / name).mkdir()
+            processes.append(start(command, clone / name, "join.log", DIRECT | token, forks=True))
         for process in processes:
             assert process.wait() == 0, process.tail()
     finally:
@@ -182,7 +183,8 @@ def test_two_hosts_train_one_model(clone, corpus):
             process.kill()
     assert [dataset["learner_ids"] for dataset in status_of(run_dir)["coverage"]] == [[0, 1]]
     for name in ("first", "second"):
-        assert_same_weights(clone / name / "pretrain-stream", run_dir / "model")
+        (job,) = (clone / name).glob("runs/joined-*/job")
+        assert_same_weights(job / "pretrain-stream", run_dir / "model")
 
 
 def prepare_dpo_host(clone):
