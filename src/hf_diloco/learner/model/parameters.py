@@ -141,7 +141,8 @@ class ModelParameters:
             raise UnsupportedError(
                 f"{found[0]!r} was frozen when training started but is now trainable (as are {len(found) - 1} "
                 "others). Only parameters that are trainable at the start are synchronized. Make it trainable from "
-                "the start with a learning rate of 0, or use a separate run for each stage. A loop may also freeze it "
+                "the start with a learning rate of 0, or use a separate run for each stage. If the optimizer holds it, "
+                "a Trainer callback may freeze it in on_train_begin, and unfreeze it later. A loop may also freeze it "
                 "after accelerator.prepare, if it passes DistributedDataParallelKwargs(find_unused_parameters=True)."
             )
 
