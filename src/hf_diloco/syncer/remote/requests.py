@@ -91,7 +91,7 @@ class OfferedFile(NamedTuple):
     def of(cls, path: Path) -> OfferedFile:
         """Describe a file. The checksum only has to detect damage, and SHA-256 would take longer than a fast link."""
         with path.open("rb") as file:
-            return cls(hashlib.file_digest(file, xxhash.xxh3_128).hexdigest(), path.stat().st_size)  # type: ignore[arg-type]
+            return cls(hashlib.file_digest(file, xxhash.xxh3_128).hexdigest(), path.stat().st_size)
 
 
 class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True):
