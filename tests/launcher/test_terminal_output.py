@@ -37,6 +37,7 @@ class World:
 
     def process(self, name, learner_id=None):
         process = Mock(log="log", grace_seconds=1, failure=Failure, local_saves=lambda: self.local_saves)
+        process.tail.return_value.lines = []
         process.name, process.poll = name, lambda: self.exit_code(learner_id)
         return process
 
