@@ -220,6 +220,9 @@ GROUPS = {
         "third-1-core": Cell(replace(_SHORT_STEPS, num_syncer_cores=1)),
         "third-too-slow": Cell(replace(_SHORT_STEPS, step_seconds=2, num_syncer_cores=1)),  # It cannot whiten.
         "best-1-core": Cell(replace(_SHORT_STEPS, recipe=_at(1), num_syncer_cores=1)),
+        # Two fast GPUs leave 16 cores the time for quarters.
+        "fast-gpus": Cell(_job(_at(1 / 3), 2, step_seconds=0.3), EIGHT),
+        "fast-gpus-long": Cell(_job(_LONG_RECIPE, 2, step_seconds=0.3, num_fragments=4), EIGHT),
         "best-undamped": Cell(_job(_at(1), damping="off")),
         "wide-8-undamped": Cell(replace(_WIDE_EIGHT, damping="off")),
     },

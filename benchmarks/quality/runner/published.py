@@ -14,7 +14,7 @@ from runner.tables import markdown, update_page
 PAGE = Path(__file__).parents[3] / "docs" / "quality.md"
 GUIDE = Path(__file__).parents[1] / "README.md"
 RULE, PREVIOUS_RULE = "0.15.0/6", "0.14.0/5"
-LOW_RATES, LOW_RATES_RULE = ("default-rate", "pair", "pair-and-slower"), "0.16.0/6"
+PAIRS, PAIRS_RULE = ("default-rate", "pair", "pair-and-slower", "fast-gpus", "fast-gpus-long"), "0.16.0/6"
 FRESH_SEEDS = (201, 202, 203)
 LONG_SEEDS = (301, 302)  # Each cell of the group "pythia" has one of these, on which it was not tuned.
 LARGER_SEED = 101  # The group "larger" has only this one, on which release 0.12.0 was tuned.
@@ -110,7 +110,7 @@ def tables() -> dict[Path, dict[str, str]]:
     all_cells = report(Results(RESULTS), list(CELLS), [RULE, PREVIOUS_RULE], [*FRESH_SEEDS, *LONG_SEEDS, LARGER_SEED])
     of_guide = {
         "cells": all_cells,
-        "low_rates": report(Results(RESULTS), LOW_RATES, [LOW_RATES_RULE], FRESH_SEEDS),
+        "pairs": report(Results(RESULTS), PAIRS, [PAIRS_RULE], FRESH_SEEDS),
         "larger": markdown(list(map(_larger_row, LARGER_FLEETS))),
     }
     return {PAGE: of_manual, GUIDE: of_guide}

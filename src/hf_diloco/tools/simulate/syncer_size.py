@@ -8,6 +8,8 @@ from hf_diloco.tools.simulate.plan import Needs
 
 CORE_COUNTS = (2, 4, 8, 16)  # The merges use no more by default.
 _EARLY_SHARE = 0.5  # A syncer of the right size whitens at this share of the usual interval, for the early merges.
+# In the grid, this many machines match one even if the syncer whitens quarters, whereas four end 1.5 % higher.
+_MAX_LEARNERS_FOR_BLOCKS = 2
 
 
 def sized_syncer(
@@ -18,7 +20,7 @@ def sized_syncer(
     Args:
         needs_with: Returns the recommended run for a CPU. Its second argument fixes the shards, unless it is 0.
         step_seconds: The step time of the run.
-        max_shards: Up to how many hosts may help if the largest one cannot whiten whole matrices.
+        max_shards: Up to how many hosts may help if the largest one cannot whiten well enough.
     """
     largest = SyncerCpu(CORE_COUNTS[-1])
     best = needs_with(largest, 0)
@@ -27,12 +29,19 @@ def sized_syncer(
         if needs.config == best.config and _whitens(needs, cpu, step_seconds, _EARLY_SHARE):
             return cpu, needs
     max_shards = min(max_shards, best.layout.num_fragments, MAX_SYNCER_SHARDS)
-    if not _whitens(best, largest, step_seconds):
+    if not _keeps_quality(best, largest, step_seconds):
         for num_shards in range(best.config.syncer_shards + 1, max_shards + 1):
             needs = needs_with(largest, num_shards)
-            if _whitens(needs, largest, step_seconds):
+            if _keeps_quality(needs, largest, step_seconds):
                 return largest, needs
     return largest, best
+
+
+def _keeps_quality(needs: Needs, cpu: SyncerCpu, step_seconds: float) -> bool:
+    """Return whether a run whitens so well that it needs no further host."""
+    if needs.num_learners <= _MAX_LEARNERS_FOR_BLOCKS and needs.whitening(cpu, step_seconds) is not None:
+        return True
+    return _whitens(needs, cpu, step_seconds)
 
 
 def _whitens(needs: Needs, cpu: SyncerCpu, step_seconds: float, interval_share: float = 1.0) -> bool:
