@@ -78,7 +78,7 @@ def main() -> None:
         model,
         optimizer,
         scheduler,
-        DataLoader(train_set, args.batch_size, shuffle=True, drop_last=True, collate_fn=collate),
+        DataLoader(train_set, args.batch_size, shuffle=True, collate_fn=collate),
         DataLoader(held_out, 16, collate_fn=collate),
     )
     num_updates = 0

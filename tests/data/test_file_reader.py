@@ -113,11 +113,11 @@ def test_divided_batches_are_cut_from_the_same_examples(num_workers):
     readers = open_reader(source), open_reader(source)
     whole, divided = (batches(reader, whole_shards(source, 0)) for reader in readers)
     found = []
-    for share in 1, 0.25, 1:
+    for share in 1, 0.3, 1:
         readers[1].sizes.follow(share)
         found += islice(divided, 7)
     # A worker has collated two batches in advance.
-    middle = [10, 10, 3, 2, 3, 2, 3] if num_workers else [3, 2, 3, 2, 3, 2, 3]
+    middle = [10, 10, 4, 2, 4, 2, 4] if num_workers else [4, 2, 4, 2, 4, 2, 4]
     assert [len(batch.inputs) for batch in found] == [10] * 7 + middle + [10] * 7
     assert all(sum(stop - start for _, start, stop in batch.reads) == len(batch.inputs) for batch in found)
     examples = [example for batch in found for example in batch.inputs]

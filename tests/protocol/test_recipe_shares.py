@@ -46,13 +46,25 @@ def test_batch_is_divided_by_speed(speeds, num_parts, counts, growth):
         ([1, 1.05, 0.95, 1], 1, [1 / 4] * 4, 1),
         ([1, 1, 1], 1, [1 / 3] * 3, 1),
         ([3, 1], 2, [1.5, 0.5], 1),
-        ([1] * 16, 1, [1 / 8] * 16, 2),
+        ([1] * 8, 1, [1 / 4] * 8, 2),
+        ([1] * 16, 1, [1 / 4] * 16, 4),
     ],
 )
-def test_device_batch_is_divided_down_to_one_example(speeds, num_parts, counts, growth):
+def test_device_batch_is_divided_down_to_two_examples(speeds, num_parts, counts, growth):
     contributors = [Contributor(speed, 8, num_parts, num_slices=8) for speed in speeds]
     assert divide_batch(8 * num_parts, contributors) == pytest.approx(counts)
     assert batch_growth(8 * num_parts, contributors, counts) == pytest.approx(growth, abs=0.01)
+
+
+@pytest.mark.parametrize("num_learners", [2, 4, 8])
+@pytest.mark.parametrize(("spread", "are_equal"), [(0.09, True), (0.11, False)])
+def test_nearly_equal_learners_get_one_fixed_size(num_learners, spread, are_equal):
+    contributors = [
+        Contributor(speed, 32, 1, num_slices=32) for speed in [1 + spread, 1 - spread] * (num_learners // 2)
+    ]
+    counts = divide_batch(32, contributors)
+    assert (counts == [1 / num_learners] * num_learners) is are_equal
+    assert sum(counts) == pytest.approx(1)
 
 
 @pytest.mark.parametrize("speeds", [[1, 1], [1, 0.7], [5, 1, 1, 2]])

@@ -61,7 +61,7 @@ class Recipe:
     def num_parts(self) -> int:
         """The smallest parts into which learners can divide a step."""
         num_batches = 1 if self.shape == "by hand" else self.accumulation
-        return num_batches * (1 if self.compares_examples or self.token_budget else self.batch_size)
+        return num_batches * (1 if self.compares_examples or self.token_budget else max(self.batch_size // 2, 1))
 
 
 @dataclass(frozen=True)

@@ -2,8 +2,8 @@
 
 The learners first divide the recipe's gradient accumulation in proportion to their speed. A learner whose share is 1.5
 batches alternates between one and two, and none takes more than its script. If that is not enough, the slower ones take
-a part of a batch, if their loss allows it, down to one example per rank. What remains is the *growth* G, the combined
-batch over the recipe's. With a learner's examples per second r, its mean batch b and the recipe's batch B:
+a part of a batch, if their loss allows it, in one of the sizes of `part_sizes`. What remains is the *growth* G, the
+combined batch over the recipe's. With a learner's examples per second r, its mean batch b and the recipe's batch B:
 
     G = Σ r / (B · n)        n = Σ r · (r / b) / Σ r
 
@@ -26,6 +26,8 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from hf_diloco.algorithm.part_sizes import part_sizes, sizes_around
+
 # The square root assumes that noise dominates the gradient, which ends as the batch grows. A recipe at its best rate
 # tolerates twice that rate on 16 learners, but diverges at four times.
 MAX_SCALED_GROWTH = 4.0
@@ -35,12 +37,20 @@ _WHOLE_PARTS_TOLERANCE = 0.1
 
 
 class Contributor(NamedTuple):
-    """The speed of a learner, and the ways in which its step can be shortened. A part has ``num_slices`` pieces."""
+    """The speed of a learner, and the ways in which its step can be shortened.
+
+    Its parts are its batches. ``num_slices`` is their examples per rank, or 1 if they cannot be divided.
+    """
 
     examples_per_second: float
     part_size: float
     num_parts: int
     num_slices: int = 1
+
+    @property
+    def min_count(self) -> float:
+        """The smallest share of a batch that it can train."""
+        return part_sizes(self.num_slices)[0] / self.num_slices
 
 
 class Scaling(NamedTuple):
@@ -52,7 +62,7 @@ class Scaling(NamedTuple):
 
 
 def divide_batch(recipe_batch: float, contributors: Sequence[Contributor]) -> list[float]:
-    """Return how many parts of its step each learner takes on average, from one slice to all parts.
+    """Return how many parts of its step each learner takes on average, from its ``min_count`` to all parts.
 
     Parts are sliced only if whole ones would enlarge the batch. In a recipe for all the learners, none is.
     """
@@ -69,14 +79,14 @@ def _counts(recipe_batch: float, contributors: Sequence[Contributor]) -> list[fl
     are_nearly_whole = all(map(_is_near, counts, whole_counts, strict=False))
     if are_nearly_whole and math.isclose(whole_batch, recipe_batch):
         counts = whole_counts
-    return [min(max(count, 1 / one.num_slices), one.num_parts) for count, one in zip(counts, contributors, strict=True)]
+    return [min(max(count, one.min_count), one.num_parts) for count, one in zip(counts, contributors, strict=True)]
 
 
 def _nearest_whole(count: float, contributor: Contributor) -> float:
-    """Round to whole parts, or to whole slices if the count is clearly less than one part."""
+    """Round to whole parts, or to one of the fixed sizes if the count is clearly less than one part."""
     if count >= 1 or _is_near(count, 1):
         return round(count)
-    return round(count * contributor.num_slices) / contributor.num_slices
+    return sizes_around(count * contributor.num_slices, contributor.num_slices).nearest / contributor.num_slices
 
 
 def _is_near(count: float, whole_count: float) -> bool:

@@ -30,6 +30,7 @@ class RecipeBatch(NamedTuple):
         num_by_hand: The loop's own accumulation that ``size`` includes, or 0 while no learner has shown it.
         count_varies: The recipe changes its accumulation over time, so that of a later learner says nothing about it.
         is_whole: The user has stated ``size`` with all accumulation, so it is never multiplied.
+        fails_on_parts: The script has failed on a part of its device batch, so all learners keep theirs whole.
     """
 
     size: int
@@ -41,6 +42,7 @@ class RecipeBatch(NamedTuple):
     num_by_hand: int = 0
     count_varies: bool = False
     is_whole: bool = False
+    fails_on_parts: bool = False
 
     @classmethod
     def proposed_by(cls, learner_id: int, step: StepSpec, recipe_learners: int, first_step: float) -> RecipeBatch:
@@ -81,7 +83,8 @@ class RecipeBatch(NamedTuple):
     def resized(self, size: int, num_examples: float, learner_id: int | None = None) -> RecipeBatch:
         """Change the size after ``num_examples``. As when a script resumes with another batch, the step is kept."""
         batch = RecipeBatch(size, learner_id=learner_id, count_varies=self.count_varies, is_whole=learner_id is None)
-        return self._followed_by(batch._replace(num_by_hand=self.num_by_hand), num_examples)
+        batch = batch._replace(num_by_hand=self.num_by_hand, fails_on_parts=self.fails_on_parts)
+        return self._followed_by(batch, num_examples)
 
     def including(self, num_by_hand: int, num_examples: float) -> RecipeBatch:
         """Return the batch with an accumulation that its size has included, and keep the step at ``num_examples``."""

@@ -9,6 +9,8 @@ After a rollback, a branch or a change of length, the first learner to start set
 import math
 from typing import NamedTuple
 
+from hf_diloco.algorithm.part_sizes import MIN_PART_SIZE, SizeRange, sizes_around
+
 LENGTH_TOLERANCE = 0.05  # fraction of the run's steps, because shards differ slightly in size
 NEGLIGIBLE_SHARE = LENGTH_TOLERANCE / 2  # of the run's work, for which its end is not delayed by much
 NO_RATE_LIMIT = 0.0
@@ -70,8 +72,8 @@ class StepSpec(NamedTuple):
 
     @property
     def num_slices(self) -> int:
-        """The pieces of one example per rank into which the run may divide each of those parts."""
-        return 1 if self.divides_batch is False else max(self.device_batch, 1)
+        """The examples per rank in each of those parts, or 1 if the run cannot divide them."""
+        return 1 if self.divides_batch is False or self.device_batch <= MIN_PART_SIZE else self.device_batch
 
     @property
     def is_divisible(self) -> bool:
@@ -84,6 +86,14 @@ class StepSpec(NamedTuple):
         return (
             num_parts * self.num_slices if self.divides_batch and round(num_parts * batch_share, 9) < 1 else num_parts
         )
+
+    def units_around(self, batch_share: float) -> SizeRange:
+        """Return how many of those units the learner's steps have."""
+        num_units = self.num_units(batch_share)
+        if num_units > self.num_divisible_parts:
+            return sizes_around(num_units * batch_share, self.num_slices)
+        mean = Schedule(batch_share=batch_share).mean_part(num_units)
+        return SizeRange(math.floor(mean), mean, math.ceil(mean))
 
 
 class Schedule(NamedTuple):
@@ -116,6 +126,7 @@ class Schedule(NamedTuple):
     memory_factor: float = 1.0  # Adam's second moment spans this many times the steps. See algorithm/batch_scaling.py.
     examples_per_count: float = 1.0  # This is the unit in which the learner counts them. See `RecipeBatch`.
     are_rates_behind: float = 0.0  # With 1, a learner has offered `RATE_IS_BEHIND`, and none offers a limit.
+    keeps_batch: float = 0.0  # With 1, a learner has failed on a part of its device batch.
 
     @property
     def undamped_factor(self) -> float:

@@ -28,9 +28,9 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:`gradient_checkpointing` is deprecated"),
 ]
 
-# Each epoch is one batch, of which a learner takes 3, 2 and 3 examples in turn.
+# Each epoch is one batch, of which a learner takes 2, 4 and 2 examples in turn.
 LENGTHS = [3, 9, 4, 12, 11, 2, 3, 6]
-BATCH_SIZE, PARTS, NUM_EPOCHS = len(LENGTHS), [3, 2, 3], 6
+BATCH_SIZE, PARTS, NUM_EPOCHS = len(LENGTHS), [2, 4, 2], 6
 TEXTS = [[3 + (7 * row + 5 * place) % 60 for place in range(size)] for row, size in enumerate(LENGTHS)]
 CLASS_WEIGHTS = torch.tensor([1.0, 10.0, 3.0])
 
@@ -217,6 +217,25 @@ def test_loop_keeps_its_batch_and_says_why(learner, capsys, layers, loss_of, opt
     override = "To divide it anyway, set HF_DILOCO_DIVIDE_BATCH=on."
     assert said(capsys) == [f"keeps the script's device batch, because {reason}. {override}"]
     assert not any(module._forward_hooks for module in model.modules())
+
+
+def test_known_trainer_with_drop_last_keeps_its_batch(run, tmp_path, capsys):
+    trainer = plain(arguments_of(tmp_path) | {"dataloader_drop_last": True})
+    run = run(recipe_learners=1, num_fragments=1)
+    DiLoCoCallback(plugin(0), link=lambda: run.hub.connect(0)).attach(trainer)
+    run.train(trainer)
+    assert trainer.state.global_step == NUM_EPOCHS
+    assert "because a script with drop_last" in said(capsys)[0]
+
+
+@pytest.mark.parametrize(("dynamic", "last_sizes"), [(False, [BATCH_SIZE] * 3), (True, PARTS)])
+def test_model_with_static_shapes_keeps_its_batch(learner, capsys, dynamic, last_sizes):
+    model = torch.compile(make_model(), dynamic=dynamic, backend="eager")
+    # The wrapper alone decides, so nothing has to be compiled.
+    with torch.compiler.set_stance("force_eager"):
+        sizes, _ = train_loop(learner(), model, language_modeling, NUM_EPOCHS)
+    assert sizes[-3:] == last_sizes
+    assert ("compiled for static shapes" in said(capsys)[0]) is not dynamic
 
 
 @pytest.mark.parametrize(

@@ -1,17 +1,18 @@
-"""Tests the measurement of whether a loss compares examples, and the weight of a part without labels."""
+"""Tests the measurement of whether a loss compares examples."""
 
 from contextlib import closing
 
 import pytest
 import torch
 from torch import nn
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn import functional
+from torch.utils._python_dispatch import TorchDispatchMode
 from trainers import make_model, mixtral
-from transformers import CLIPConfig, CLIPModel
+from transformers import CLIPConfig, CLIPModel, XLMRobertaConfig, XLMRobertaForMaskedLM
 
-from hf_diloco.data.readers.batch import Batch, Part
+from hf_diloco.integrations.shared.division import probe as probe_module
 from hf_diloco.integrations.shared.division.probe import Finding, LossProbe
-from hf_diloco.integrations.shared.division.weights import PartWeights
 
 pytestmark = pytest.mark.fast
 
@@ -20,7 +21,7 @@ LABELS = torch.arange(SIZE) % 5
 
 
 class Opaque(torch.autograd.Function):
-    forward = staticmethod(lambda context, value: value.clone())
+    forward = staticmethod(lambda context, value: value + 0)
     backward = staticmethod(lambda context, gradient: gradient)
 
 
@@ -55,6 +56,8 @@ def measure(model, loss_of, *, may_differentiate=True):
         (lambda a, b: functional.relu(2 - a.std(0)).mean(), Finding.COMPARES),
         (lambda a, b: 1 - (a.sigmoid() * (b > 0)).sum() / (a.sigmoid().sum() + (b > 0).sum()), Finding.COMPARES),
         (lambda a, b: functional.mse_loss(a, b, reduction="sum") / 2, Finding.SUMS),
+        (lambda a, b: -torch.sum(a.log_softmax(1) * b.softmax(1)), Finding.SUMS),
+        (lambda a, b: -torch.sum(a.log_softmax(1) * b.softmax(1)) / SIZE, Finding.AVERAGES),
         (lambda a, b: Opaque.apply(a).square().mean(), Finding.UNKNOWN),
     ],
 )
@@ -77,23 +80,91 @@ def test_model_that_compares_examples_in_its_forward_method():
     assert measure(clip, lambda: clip(**inputs, return_loss=True).loss) is Finding.COMPARES
 
 
-def test_language_model_is_measured_only_if_its_loss_reads_hidden_states():
+def test_language_model_is_measured_unless_the_loss_is_its_own():
     ids, model, experts = torch.randint(64, (SIZE, 4)), make_model(), mixtral(0)
 
     def embedding_loss():
         hidden = model(ids, output_hidden_states=True).hidden_states[-1]
         return in_batch_negatives(hidden[:, 0], hidden[:, 1])
 
-    assert measure(experts, lambda: experts(ids, labels=ids, output_router_logits=True).loss) is Finding.KNOWN
+    assert measure(experts, lambda: experts(ids, labels=ids, output_router_logits=True).loss) is Finding.AVERAGES
     assert measure(model, embedding_loss) is Finding.COMPARES
     model.zero_grad()
     assert measure(model, embedding_loss, may_differentiate=False) is Finding.UNKNOWN
 
 
-@pytest.mark.parametrize("is_by_hand", [False, True])
-def test_part_without_labels_has_no_gradient(is_by_hand):
-    logits, labels = torch.randn(2, 5, requires_grad=True), torch.full((2,), -100)
-    losses = functional.cross_entropy(logits, labels, reduction="none" if is_by_hand else "mean")
-    loss = (losses + 0 * logits.sum(1)).sum() / (labels >= 0).sum() if is_by_hand else losses
-    PartWeights(has_known_loss=False).weighted(loss, Batch(None, 0, (), 0, Part(0.25, 0.25))).backward()
-    assert not logits.grad.any()
+@pytest.mark.parametrize("max_values", [SIZE * 64, 2**20], ids=["large logits", "small logits"])
+def test_logits_are_not_trusted_by_the_name_of_their_layer(monkeypatch, max_values):
+    monkeypatch.setattr(probe_module, "MAX_MEASURED_VALUES", max_values)
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    model, ids = XLMRobertaForMaskedLM(XLMRobertaConfig(vocab_size=64, **sizes)), torch.randint(4, 64, (2, SIZE, 4))
+
+    def retrieval_loss():
+        return in_batch_negatives(*(model(one).logits.relu().log1p().amax(1) for one in ids))
+
+    def token_loss():
+        return functional.cross_entropy(model(ids[0]).logits.flatten(0, 1), ids[1].flatten())
+
+    assert measure(model, retrieval_loss) is Finding.COMPARES
+    model.zero_grad()
+    assert measure(model, token_loss) is Finding.AVERAGES
+
+
+@pytest.mark.parametrize(
+    ("loss_of", "finding"),
+    [
+        (functional.mse_loss, Finding.AVERAGES),
+        (lambda a, b: (a - b).square().mean(dim=1).mean(), Finding.AVERAGES),
+        (lambda a, b: -a.log_softmax(-1).gather(1, LABELS[:, None])[LABELS > 0].mean(), Finding.AVERAGES),
+        (in_batch_negatives, Finding.COMPARES),
+        (lambda a, b: (a[:, None] - b[None]).square().sum(-1).mean(), Finding.COMPARES),
+        (lambda a, b: functional.relu(2 - a.std(0)).mean(), Finding.COMPARES),
+        (lambda a, b: a.logsumexp(1).log_softmax(0).mean(), Finding.COMPARES),
+        (lambda a, b: 1 - (a.sigmoid() * (b > 0)).sum() / (a.sigmoid().sum() + (b > 0).sum()), Finding.COMPARES),
+    ],
+)
+def test_finding_for_large_outputs(monkeypatch, loss_of, finding):
+    monkeypatch.setattr(probe_module, "MAX_MEASURED_VALUES", SIZE)
+    model, inputs = nn.Linear(3, 5), torch.randn(2, SIZE, 3)
+    assert measure(model, lambda: loss_of(*map(model, inputs))) is finding
+
+
+class PeakMemory(TorchDispatchMode):
+    def __init__(self):
+        super().__init__()
+        self.live, self.num_bytes = {}, 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        result = function(*args, **(kwargs or {}))
+        if isinstance(result, torch.Tensor):
+            self.live[StorageWeakRef(result.untyped_storage())] = result.untyped_storage().nbytes()
+        self.live = {storage: size for storage, size in self.live.items() if not storage.expired()}
+        self.num_bytes = max(self.num_bytes, sum(self.live.values()))
+        return result
+
+
+@pytest.mark.parametrize("has_head", [True, False])
+def test_probe_does_not_copy_large_logits(has_head):
+    ids, model = torch.randint(4096, (SIZE, 64)), nn.Sequential(nn.Embedding(4096, 8), nn.Linear(8, 4096))
+
+    def loss_of():
+        logits = model(ids) if has_head else model[0](ids) @ model[0].weight.T
+        return functional.cross_entropy(logits.flatten(0, 1), ids.flatten())
+
+    with PeakMemory() as plain:
+        loss_of().backward()
+    model.zero_grad()
+    with PeakMemory() as probed:
+        assert measure(model, loss_of) is Finding.AVERAGES
+    assert probed.num_bytes <= 1.05 * plain.num_bytes
+
+
+def test_offloaded_activations_are_left_for_the_backward_pass():
+    model = nn.Linear(3, 5)
+
+    def loss_of():
+        # As in TRL, each tensor can be fetched once.
+        with torch.autograd.graph.saved_tensors_hooks(lambda tensor: [tensor.detach()], list.pop):
+            return functional.cross_entropy(model(torch.randn(SIZE, 3)), LABELS)
+
+    assert measure(model, loss_of) is Finding.UNKNOWN

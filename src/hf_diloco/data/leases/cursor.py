@@ -86,6 +86,7 @@ class DataCursor:
         self._faults: list[DataFault] = []  # since the last request
         self._bad_batches: list[Spans] = []
         self._num_bad_received = 0  # on this connection; a restored syncer may have a shorter list
+        self._fails_on_parts: bool | None = None  # likewise
         self.has_news = False  # the attempt or the faults have changed since the last request
 
     @property
@@ -224,6 +225,10 @@ class DataCursor:
             if fault.kind in ("shard", "load"):  # the reader has given up on these positions
                 self._release(fault.spans)
 
+    def announce_part_failure(self, *, fails_on_parts: bool) -> None:
+        """Queue for the next request whether the script fails on a part of its device batch."""
+        self._fails_on_parts, self.has_news = fails_on_parts, True
+
     def _release(self, spans: Spans) -> None:
         self._allotted.remove(spans)
         if self._attempt is not None:
@@ -266,8 +271,8 @@ class DataCursor:
         # Leases are multiples of this size. It consists of the batches that the learner cuts, so that none is padded.
         step = progress.step_spec
         num_units = step.num_units(progress.schedule.batch_share)
-        max_units = progress.schedule.largest_part(num_units)
-        self._stock.step_size = self.spec.step_size * (step.num_by_hand or 1) * max_units // num_units
+        units = step.units_around(progress.schedule.batch_share)
+        self._stock.step_size = self.spec.step_size * (step.num_by_hand or 1) * units.largest // num_units
         outlook = self._outlook(progress)
         if not (self._must_request or self.has_news):
             is_early = not outlook.num_new and now < self._requested_at + _POLL_SECONDS
@@ -291,12 +296,14 @@ class DataCursor:
             wants_bookmark=2 * (self.num_steps - self._bookmark_step) >= sync_every,
             attempt=self._attempt if self.has_attempt else None,
             faults=tuple(self._faults),
+            fails_on_parts=self._fails_on_parts,
             step_size=self._stock.step_size,
-            step_fill=progress.schedule.mean_part(num_units) / max_units,
+            step_fill=units.mean / units.largest,
             num_bad_batches=self._num_bad_received,
             **wanted._asdict(),
         )
         self._faults, self.has_news = [], False
+        self._fails_on_parts = None
         return self._request
 
     def _outlook(self, progress: LearnerState) -> Outlook:

@@ -123,8 +123,12 @@ class _QueueSampler:
                 own = [offset // source.num_ranks for offset in offsets if offset % source.num_ranks == source.rank]
                 own = own or [offsets[0] // source.num_ranks]
                 num_padded = max(source.num_ranks - len(offsets), 0)
+                if cut.has_even_rest:
+                    size = cut.rank_size(len(offsets), source.num_ranks)
+                    own += islice(cycle(own.copy()), max(size - len(own), 0))
+                    num_padded = size * source.num_ranks - len(offsets)
             else:
-                own, num_padded = source.own_part(offsets, cycle(range(last - first)), is_divided=cut.is_divided)
+                own, num_padded = cut.own_part(source, offsets, cycle(range(last - first)))
             self.in_flight.append(_Sampled(spans, num_padded, spans, cut.part(len(offsets) + num_padded)))
             yield lookup(own)
 

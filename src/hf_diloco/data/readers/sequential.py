@@ -90,7 +90,7 @@ class StreamReader:
             if not examples or (source.drop_last and not cut.is_divided and len(examples) < cut.size):
                 self.dropped.extend(positions)
                 return
-            own, num_padded = source.own_part(examples, cycle(examples), is_divided=cut.is_divided)
+            own, num_padded = cut.own_part(source, examples, cycle(examples))
             self.loading = tuple(positions)
             inputs, self.loading = source.collate(own), ()
             yield Batch(inputs, epoch, tuple(positions), num_padded, cut.part(len(examples) + num_padded))

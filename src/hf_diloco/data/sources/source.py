@@ -3,9 +3,8 @@
 import contextlib
 import copy
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
 from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
@@ -67,13 +66,6 @@ class Source:
     def form(self) -> object:
         """Equal for learners that store the examples alike. Only those can compare the content of later examples."""
         return self.spec.dataset if self.spec.sample is None else self.spec.sample.rows
-
-    def own_part[T](self, batch: list[T], filler: Iterator[T], *, is_divided: bool) -> tuple[list[T], int]:
-        """Pad a global batch if needed, and return this rank's slice along with the number of padding examples."""
-        is_filled = not is_divided and (self.num_ranks > 1 or self.drop_last)
-        size = self.batch_size // self.num_ranks if is_filled else math.ceil(len(batch) / self.num_ranks)
-        num_padded = size * self.num_ranks - len(batch)
-        return [*batch, *islice(filler, num_padded)][self.rank * size : (self.rank + 1) * size], num_padded
 
     def with_repetition(self, num_repeats: int, *, num_copies: int) -> Source:
         """Describe data whose batches each come ``num_repeats`` times in a row, and examples ``num_copies`` times."""

@@ -410,6 +410,8 @@ class AttachedLoop:
                 self.training.at_exit()
         elif self.training is not None and self.training.num_ranks == 1:
             self.training.session.close(sys.last_value)
+        elif self.training is not None and (feed := self.training.member.feed) and not self.training.member.has_ended:
+            feed.report_part_failure(sys.last_value)
 
     def _reset(self) -> None:
         atexit.unregister(self._at_exit)

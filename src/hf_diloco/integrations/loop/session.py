@@ -168,7 +168,7 @@ class LoopSession:
             return loss
         if self.data is not None and (batch := self.data.batch) is not None:
             self.member.division.measure(loss, batch)
-            loss = self.member.division.weights.weighted(loss, batch)
+            loss = self.member.division.weighted(loss, batch)
         return self.accumulation.scaled(loss)
 
     def step(self, loss: float | torch.Tensor | None) -> bool:

@@ -210,7 +210,7 @@ class Membership:
             self._randomness = LearnerRandomness(self.learner.learner_id, first_step)
             self._randomness.update()
             self._watch_rate(has_resumed=self._ranks.any(has_resumed))
-            batch_share = self.division.first_share(self.learner.schedule.batch_share)
+            batch_share = self.division.first_share(self.learner)
             has_data = self.data.open(self.learner, self.parameters, self._resumed_at, batch_share)
             has_all_tokens = self.position.unit.follows_tokens and self.position.share >= 1
             # A script that reads its data by itself cannot be kept from its first step.

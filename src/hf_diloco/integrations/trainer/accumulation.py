@@ -125,5 +125,5 @@ class DividedLoss:
             # With DataParallel, the count is repeated for each device.
             loss = loss * (weight.mean().to(loss.device) if isinstance(weight, Tensor) else weight)
         elif self.batch is not None:
-            loss = self._division.weights.weighted(loss, self.batch)
+            loss = self._division.weighted(loss, self.batch)
         return backward(loss if self._gradient_factor == 1 else loss * self._gradient_factor, **kwargs)

@@ -155,6 +155,8 @@ class TrainerData:
             may_shrink = self._trainer.args.auto_find_batch_size and source.batch_size > source.num_ranks
             self._feed.fail(error, is_expected=may_shrink and should_reduce_batch_size(error))
             raise
+        finally:
+            self._member.division.stop_watching()
         return self._loss.logged(loss)
 
 

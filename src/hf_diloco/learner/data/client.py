@@ -16,7 +16,7 @@ _CONFIRM_SECONDS = 3.0  # longest wait for the syncer to confirm an announcement
 
 
 class DataClient:
-    """Requests training data from the syncer and reports which examples were read. Only :meth:`announce` blocks.
+    """Requests training data from the syncer and reports which examples were read. Only announcements block.
 
     Args:
         cursor: Tracks the data that is assigned to this learner.
@@ -76,18 +76,29 @@ class DataClient:
 
     def announce(self, fault: DataFault) -> None:
         """Send an attempt or a failure to the syncer. If the process may end next, wait briefly for the receipt."""
-        deadline = time.monotonic() + _CONFIRM_SECONDS
         with self._lock:
             self.cursor.announce(fault)
             self._request()
-            is_answering = self.cursor.lease is not self._unanswered
-            while fault.is_fatal and is_answering and self._progress.link.is_up and not self.cursor.is_confirmed:
-                if (seconds := deadline - time.monotonic()) <= 0:
-                    self._unanswered = self.cursor.lease
-                    return
-                self._lock.wait(seconds)
-                if self.cursor.has_news:
-                    self._request()
+            if fault.is_fatal:
+                self._wait_for_receipt()
+
+    def announce_part_failure(self, *, fails_on_parts: bool) -> None:
+        """Tell the syncer whether the script fails on a part of its device batch, and wait briefly for the receipt."""
+        with self._lock:
+            self.cursor.announce_part_failure(fails_on_parts=fails_on_parts)
+            self._request()
+            self._wait_for_receipt()
+
+    def _wait_for_receipt(self) -> None:
+        deadline = time.monotonic() + _CONFIRM_SECONDS
+        is_answering = self.cursor.lease is not self._unanswered
+        while is_answering and self._progress.link.is_up and not self.cursor.is_confirmed:
+            if (seconds := deadline - time.monotonic()) <= 0:
+                self._unanswered = self.cursor.lease
+                return
+            self._lock.wait(seconds)
+            if self.cursor.has_news:
+                self._request()
 
     def poll(self) -> bool:
         """Return whether this learner has data left to read, and request more from the syncer if it does not."""

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch.distributed as dist
 from accelerate.utils import send_to_device
+from accelerate.utils.memory import should_reduce_batch_size
 from torch import Tensor
 
 from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, positions_of, size_of
@@ -80,6 +81,10 @@ class DataFeed(ABC):
         self._attempt: DataFault | None = None  # announced in this step
         self._was_finite = False  # before this step, if it has an attempt
         self._has_set_aside = False  # a batch, since the last step
+        # These are the sizes of the batches that the script has received, and of those that it has got through.
+        self._given_shares: set[float] = set()
+        self._proven_shares: set[float] = set()
+        self._has_failed_on_part = False
 
     @property
     @abstractmethod
@@ -124,6 +129,8 @@ class DataFeed(ABC):
     def commit(self, *, is_step: bool) -> None:
         """Mark the batches fetched since the last call as read. Pass ``is_step=False`` if they were not trained on."""
         self.position.num_read += len(self._read)
+        if is_step:
+            self._proven_shares |= self._given_shares
         if isinstance(self._learner, Leader):
             fault = None
             if self._attempt and self._was_finite and is_step and not self._is_finite():
@@ -148,7 +155,27 @@ class DataFeed(ABC):
 
     def fail(self, error: BaseException, *, is_expected: bool = False) -> None:
         """Tell the syncer about an exception that ends training. Unless it is expected, the data may be blamed."""
+        self.report_part_failure(error)
         self._report_end(DataFault("lost", (), error="" if is_expected or is_blameless(error) else describe(error)))
+
+    def report_part_failure(self, error: BaseException) -> None:
+        """Tell the syncer what an exception that ends training says about dividing the batch.
+
+        The division is blamed instead of the data if the script has yet to complete a step with one of the sizes in
+        use, unless that data has failed before. If a later process cannot complete its first step with whole batches
+        either, the cause lies elsewhere. Unlike the other methods, this one may be called by some ranks only.
+        """
+        if not isinstance(self._learner, Leader) or not isinstance(error, Exception):
+            return
+        if self._has_failed_on_part or is_blameless(error) or should_reduce_batch_size(error):
+            return
+        has_new_size = bool((self.sizes.shares | self._given_shares) - self._proven_shares - {1.0})
+        keeps_batch = self._learner.schedule.keeps_batch
+        if keeps_batch and not (self.sizes.has_divided or self._proven_shares):
+            self._learner.data.announce_part_failure(fails_on_parts=False)
+        elif not keeps_batch and has_new_size and self._attempt is None:
+            self._has_failed_on_part = True
+            self._learner.data.announce_part_failure(fails_on_parts=True)
 
     def close(self) -> None:
         """Stop the DataLoader workers. Idempotent."""
@@ -171,7 +198,9 @@ class DataFeed(ABC):
 
     def _report_end(self, fault: DataFault) -> None:
         """Report a fatal fault. An error without positions is blamed on the announced ones, if there are any."""
-        if fault.spans or not fault.error:
+        if self._has_failed_on_part:
+            self._report(DataFault("lost", ()))
+        elif fault.spans or not fault.error:
             self._report(fault)
         elif self._attempt is not None:
             self._report(self._attempt._replace(error=fault.error))
@@ -197,7 +226,9 @@ class DataFeed(ABC):
             self._attempt = self._fault("lost", watched)
             self._report(self._attempt)
 
-    def _on_device(self, batch: Batch) -> Batch:
+    def _hand_over(self, batch: Batch) -> Batch:
+        """Return a batch for the script, on the training device."""
+        self._given_shares.add(batch.part.share if batch.part else 1.0)
         if self.source.device is None:
             return batch
         inputs = send_to_device(batch.inputs, self.source.device, non_blocking=self.source.non_blocking)
@@ -264,7 +295,7 @@ class SpanFeed(DataFeed):
                 return None
             self._batches = self._reader.batches()
             self._read_ahead()
-        batch = self._on_device(self._ahead)
+        batch = self._hand_over(self._ahead)
         self._read_ahead()
         self._num_padded += batch.num_padded
         self._read.extend(batch.spans)
@@ -307,6 +338,8 @@ class SpanFeed(DataFeed):
         try:
             self._ahead = next(self._batches, None)
         except Exception as error:
+            if not self._is_watched:
+                self.report_part_failure(error)
             if not self._recovers(error):
                 raise
             return

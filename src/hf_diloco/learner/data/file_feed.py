@@ -71,7 +71,7 @@ class FileFeed(DataFeed):
         batch = self._ahead
         assert batch is not None
         self._epoch = batch.epoch
-        batch = self._on_device(batch)
+        batch = self._hand_over(batch)
         self._ahead = self._load()
         self._read.extend(batch.spans)
         self._announce(tuple(self._read))
@@ -107,8 +107,8 @@ class FileFeed(DataFeed):
                 for fault in state.faults:
                     if fault.kind != "load":
                         self._report(fault)
-                    elif not self._sets_aside(fault, may_continue=self._is_watched(fault.spans)):
-                        raise error or RankError(fault)
+                    else:
+                        self._set_aside(fault, error or RankError(fault))
             has_dealt = self._deal([state.needs for state in states])
             if own is not None and all(state.spans is not None for state in states):
                 spans = SpanSet.of(span for state in states for span in state.spans or ())
@@ -117,6 +117,14 @@ class FileFeed(DataFeed):
             is_starved = any(state.spans is None and not state.faults for state in states)
             if is_starved and not has_dealt and not self._learner.wait_for_data():
                 return None
+
+    def _set_aside(self, fault: DataFault, error: Exception) -> None:
+        """Continue without a batch that a rank could not collate, or else raise the error."""
+        is_watched = self._is_watched(fault.spans)
+        if not is_watched:
+            self.report_part_failure(error)
+        if not self._sets_aside(fault, may_continue=is_watched):
+            raise error
 
     def _is_watched(self, spans: Spans) -> bool:
         """Return, on all ranks, whether some of the positions may have caused a failure before."""

@@ -27,6 +27,7 @@ class DataRequest(DataReport):
     wants_bookmark: bool = False
     attempt: DataFault | None = None  # These watched positions are in use, and are blamed if the process is lost.
     faults: tuple[DataFault, ...] = ()  # These faults have occurred since the last request.
+    fails_on_parts: bool | None = None  # The process ends with an error that shows this, or shows the opposite.
     step_size: int = 0  # The learner now reads up to this many positions per step. With 0, that is unchanged.
     step_fill: float = 1.0  # Its average step has this share of them.
     num_bad_batches: int = 0  # It has received this many `DataLease.bad_batches` on its present connection.

@@ -8,6 +8,7 @@ a step instead would favor the one with the smallest batch.
 
 from collections.abc import Callable
 
+from hf_diloco.algorithm.part_sizes import MIN_PART_SIZE, part_sizes
 from hf_diloco.core.quality_warnings import LARGE_BATCH_RISK, is_batch_too_large
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.recipe_batch import RecipeBatch
@@ -102,6 +103,21 @@ class BatchChoice:
         self._add_accumulation(own)
         self._compare(learner_id)
 
+    def record_part_failure(self, learner_id: int, *, fails_on_parts: bool) -> None:
+        """Record that the script has failed on a part of its device batch, or that a whole batch has not helped.
+
+        All learners run the same script, and this one may return under another id, so the run keeps the result.
+        """
+        if fails_on_parts == self._batch.fails_on_parts:
+            return
+        self._set(self._batch._replace(fails_on_parts=fails_on_parts))
+        if fails_on_parts:
+            self._warn(
+                learner_id,
+                f"Learner {learner_id} has failed on a part of its device batch. From now on, the learners keep their "
+                "batches whole, unless they are started with HF_DILOCO_DIVIDE_BATCH=on.",
+            )
+
     def _add_accumulation(self, own: RecipeBatch) -> None:
         """Record what a loop accumulates by its own count, and multiply a stored batch that has left it out.
 
@@ -143,7 +159,9 @@ class BatchChoice:
         if self._batch.is_settled or not self._connected:
             return
         first = next(iter(self._connected))
-        batch = self._proposal(first)._replace(is_settled=first in self._have_stepped)
+        batch = self._proposal(first)._replace(
+            is_settled=first in self._have_stepped, fails_on_parts=self._batch.fails_on_parts
+        )
         if batch == self._batch:
             return
         self._set(batch)
@@ -195,7 +213,8 @@ class BatchChoice:
 
 def _smallest_step(step: StepSpec) -> float:
     """Return the fewest examples that a learner can train in a step, or 0 if that is unknown."""
-    return step.num_examples * step.num_by_hand / (step.num_divisible_parts * step.num_slices)
+    batch_share = part_sizes(step.num_slices)[0] / step.num_slices
+    return step.num_examples * step.num_by_hand * batch_share / step.num_divisible_parts
 
 
 def _division_remedy(step: StepSpec) -> str:
@@ -208,7 +227,7 @@ def _division_remedy(step: StepSpec) -> str:
             "batch inside `with accelerator.accumulate(model):`, and remove the loop's own division of the loss and "
             "its condition for optimizer.step()."
         )
-    if step.device_batch > step.num_slices:
+    if step.divides_batch is False and step.device_batch > MIN_PART_SIZE:
         return (
             f"This learner keeps its device batch of {step.device_batch} examples, and its log says why. If its loss "
             "treats each example by itself, restart the learners with HF_DILOCO_DIVIDE_BATCH=on. Otherwise, use fewer."

@@ -270,6 +270,8 @@ class SharedProgress:
         max_steps = math.inf
         if isinstance(report, ms.DataRequest) and self._run_spec.length.unit is Unit.EPOCHS:
             max_steps = self._view.steps_left(member, now)
+        if isinstance(report, ms.DataRequest) and report.fails_on_parts is not None:
+            self._batch.record_part_failure(learner_id, fails_on_parts=report.fails_on_parts)
         report = self._data.take(learner_id, report, self._view, now, max_steps)
         self.measure.count(now, learner_id)
         self._announce(now)

@@ -9,6 +9,7 @@ from typing import Protocol, cast
 import torch
 from torch import Tensor
 
+from hf_diloco.algorithm.part_sizes import SizeCounter
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.spans import Spans, positions_of
 from hf_diloco.data.leases.cursor import DataCursor
@@ -26,7 +27,7 @@ from hf_diloco.protocol.learner.operations import Operation, OperationKind
 from hf_diloco.protocol.learner.position import Position
 from hf_diloco.protocol.learner.step_examples import StepRead
 from hf_diloco.protocol.pace import Clock
-from hf_diloco.protocol.schedule import BatchCounter, Schedule
+from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.tools.simulate.real_size import Costs
 from hf_diloco.tools.simulate.virtual_network import Agenda, Channel, Speed, Worker
 from hf_diloco.tools.simulate.virtual_optimizer import VirtualOptimizer
@@ -147,7 +148,7 @@ class VirtualLearner:
         self._position = Position(self.state.clock, lambda: self._schedule or Schedule())
         self._position.num_script_steps = hello.total_steps or 0
         self._batch: Spans = ()
-        self._batch_counter = BatchCounter()
+        self._size_counter = SizeCounter()
         self._batch_share = 1.0  # The current step has this part of the script's batches.
         self._waits: Callable[[], None] | None = self._wait_for_start  # None during a step
         self._poll_at = 0.0
@@ -359,8 +360,8 @@ class VirtualLearner:
 
     def _take_batches(self, schedule: Schedule) -> float:
         """Choose the share of the script's examples that the next step has, and return it."""
-        num_units = self.hello.step.num_units(schedule.batch_share)
-        self._batch_share = self._batch_counter.take(schedule, num_units) / num_units
+        step, share = self.hello.step, schedule.batch_share
+        self._batch_share = self._size_counter.take(step.units_around(share)) / step.num_units(share)
         return self._batch_share
 
     def _tell_model(self, name: str, value: object) -> None:

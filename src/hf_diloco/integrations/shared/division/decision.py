@@ -7,10 +7,17 @@ from accelerate.utils import DistributedType
 from torch import Tensor, nn
 from torch.utils.data import BatchSampler
 
+from hf_diloco.algorithm.part_sizes import MIN_PART_SIZE
 from hf_diloco.core.spans import size_of
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.sources.source import Source
-from hf_diloco.integrations.shared.division.models import has_batch_norm, has_known_loss, is_trained_per_example
+from hf_diloco.integrations.shared.division.models import (
+    compiled_wrappers,
+    has_batch_norm,
+    has_static_graph,
+    has_static_shapes,
+    is_trained_per_example,
+)
 from hf_diloco.integrations.shared.division.probe import Finding, LossProbe
 from hf_diloco.integrations.shared.division.weights import PartWeights
 from hf_diloco.learner.data.feed import DataFeed
@@ -59,7 +66,6 @@ class BatchDivision:
 
     Attributes:
         step: The script's step, with what the training data and the loss say about its division.
-        weights: Weights the loss of a divided batch.
     """
 
     def __init__(
@@ -75,9 +81,13 @@ class BatchDivision:
     ) -> None:
         self._model = model
         self._source = source
-        self._is_sharded = getattr(accelerator, "distributed_type", None) in _SHARDING_TYPES
+        self._compiled = compiled_wrappers(model, accelerator)
+        is_sharded = getattr(accelerator, "distributed_type", None) in _SHARDING_TYPES
+        self._may_differentiate = not (is_sharded or has_static_graph(accelerator))
         self._gather = gather
-        self._verdict = _verdict_by_type(model, source, setting, known)
+        self._is_forced = setting == "on"
+        is_static = has_static_shapes(self._compiled, accelerator)
+        self._verdict = _verdict_by_type(model, source, setting, known, is_static=is_static)
         step = _with_data(step, source)
         if self._verdict is not None and not self._verdict.divides:
             self.step = step._replace(divides_batch=False)
@@ -85,15 +95,16 @@ class BatchDivision:
             # Such a script must first show which batch fits, or how many batches it accumulates.
             is_certain = self._verdict is not None and not step.may_shrink and step.num_by_hand > 0
             self.step = step._replace(divides_batch=is_certain or None)
-        self.weights = PartWeights(has_known_loss=has_known_loss(model))
+        self._weights: PartWeights | None = None  # once a batch has been divided
         self._probe: LossProbe | None = None
         self._findings: list[Finding] = []
         self._num_probed_steps = 0
         self._said: set[str] = set()
 
-    def first_share(self, step_share: float) -> float:
+    def first_share(self, learner: Leader | Follower) -> float:
         """Return the share of the device batch with which to start loading."""
-        return step_share * self.step.num_parts if self.step.divides_batch else 1.0
+        self._follow_failure(learner)
+        return learner.schedule.batch_share * self.step.num_parts if self.step.divides_batch else 1.0
 
     def follow(
         self, learner: Leader | Follower, feed: DataFeed, step_share: float, num_batches: int, *, is_ready: bool
@@ -107,22 +118,25 @@ class BatchDivision:
             num_batches: The batches of that step, or 1 if none can be left out.
             is_ready: Whether the script has shown the size of its steps.
         """
+        self.stop_watching()
+        self._follow_failure(learner)
         share = round(step_share * num_batches, 9)
         if self._probe is not None:
             self._collect_findings()
         elif self._verdict is None and (share < 1 or learner.schedule.batch_growth > 1):
-            self._probe = LossProbe(self._model, may_differentiate=not self._is_sharded)
+            self._probe = LossProbe(self._model, self._compiled, may_differentiate=self._may_differentiate)
         if self.step.divides_batch is None and self._verdict is not None and (is_ready or not self._verdict.divides):
-            self.step = self.step._replace(divides_batch=self._verdict.divides)
-            if isinstance(learner, Leader):
-                learner.data.record_division(divides_batch=self._verdict.divides)
+            self._record(learner, self._verdict)
         feed.sizes.follow(share if self.step.divides_batch else 1.0)
+        if feed.sizes.has_divided and self._weights is None:
+            self._weights = PartWeights(self._model, self._compiled)
         if isinstance(learner, Leader) and learner.has_peers:
             self._say(learner, num_batches)
 
     @uncompiled
     def measure(self, loss: Any, batch: Batch) -> None:
-        """Measure the loss of a batch before its backward pass, if that is due."""
+        """Measure the loss of a batch if that is due. Call this before each backward pass."""
+        self.stop_watching()
         if self._probe is None or len(self._findings) == _NUM_MEASURED_LOSSES or not isinstance(loss, Tensor):
             return
         assert self._source is not None
@@ -131,8 +145,37 @@ class BatchDivision:
         if len(self._findings) == _NUM_MEASURED_LOSSES:
             self._probe.close()
 
+    def weighted(self, loss: Any, batch: Batch) -> Any:
+        """Return the loss with the weight that its batch has in the whole."""
+        return loss if self._weights is None else self._weights.weighted(loss, batch)
+
+    def stop_watching(self) -> None:
+        """Stop following the computation of the present loss."""
+        if self._probe is not None:
+            self._probe.watch.stop()
+        if self._weights is not None:
+            self._weights.watch.stop()
+            self._weights.watch.narrow()
+
     def close(self) -> None:
         """Remove the hooks from the model. Idempotent."""
+        self._close_probe()
+        if self._weights is not None:
+            self._weights.watch.close()
+
+    def _follow_failure(self, learner: Leader | Follower) -> None:
+        """Keep the batch for good if the run has seen the script fail on a part of it."""
+        if learner.schedule.keeps_batch and not self._is_forced and self.step.divides_batch is not False:
+            self._close_probe()
+            self._record(learner, Verdict(divides=False, reason="the script has failed on a part of it"))
+
+    def _record(self, learner: Leader | Follower, verdict: Verdict) -> None:
+        self._verdict = verdict
+        self.step = self.step._replace(divides_batch=verdict.divides)
+        if isinstance(learner, Leader):
+            learner.data.record_division(divides_batch=verdict.divides)
+
+    def _close_probe(self) -> None:
         if self._probe is not None:
             self._probe.close()
             self._probe = None
@@ -142,17 +185,14 @@ class BatchDivision:
         findings = {finding for own in self._gather(self._findings) for finding in own}
         if findings or self._num_probed_steps == _MAX_PROBED_STEPS:
             self._verdict = self._verdict_of(findings or {Finding.UNKNOWN})
-            self.close()
+            self._close_probe()
 
     def _verdict_of(self, findings: set[Finding]) -> Verdict:
-        assert self._source is not None
         if is_trained_per_example(self._model):
             findings = findings - {Finding.UNKNOWN}
         for finding, reason in _REASONS.items():
             if finding in findings:
                 return Verdict(divides=False, reason=reason)
-        if self._source.drop_last and Finding.AVERAGES in findings:
-            return Verdict(divides=False, reason="a script with drop_last may rely on the size of its batches")
         return DIVIDES
 
     def _say(self, learner: Leader, num_batches: int) -> None:
@@ -184,7 +224,9 @@ def _with_data(step: StepSpec, source: Source | None) -> StepSpec:
     return step._replace(device_batch=source.batch_size // source.num_ranks)
 
 
-def _verdict_by_type(model: nn.Module, source: Source | None, setting: str, known: Verdict | None) -> Verdict | None:
+def _verdict_by_type(
+    model: nn.Module, source: Source | None, setting: str, known: Verdict | None, *, is_static: bool
+) -> Verdict | None:
     """Return what is known before any training, or None if the loss has to be measured."""
     if source is None:
         return Verdict(divides=False, reason="its data is not distributed", is_final=True)
@@ -192,12 +234,18 @@ def _verdict_by_type(model: nn.Module, source: Source | None, setting: str, know
         return Verdict(divides=False, reason="the copies of an example must stay in one step", is_final=True)
     if source.batch_size == source.num_ranks:
         return Verdict(divides=False, reason="that is the smallest unit of its dataloader", is_final=True)
+    if source.batch_size <= MIN_PART_SIZE * source.num_ranks:
+        return Verdict(divides=False, reason="a part needs at least two examples", is_final=True)
     if known is not None and known.is_final:
         return known
     if setting == "off":
         return Verdict(divides=False, reason="divide_batch is off", is_final=True)
     if setting == "on":
         return DIVIDES
+    if source.drop_last:
+        return Verdict(divides=False, reason="a script with drop_last may rely on the size of its batches")
+    if is_static:
+        return Verdict(divides=False, reason="its model is compiled for static shapes")
     if has_batch_norm(model):
         return Verdict(divides=False, reason="its model has batch norm")
     if source.order is not None and not _draws_single_examples(source.order.sampler):

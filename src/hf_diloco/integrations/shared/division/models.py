@@ -1,5 +1,9 @@
 """Recognizes the models whose type shows how they treat the examples of a batch."""
 
+from typing import Any
+
+from accelerate.utils import DynamoBackend
+from accelerate.utils.other import is_compiled_module
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
@@ -25,6 +29,27 @@ def has_known_loss(model: nn.Module) -> bool:
 def is_trained_per_example(model: nn.Module) -> bool:
     """Return whether scripts train this type of model with such an average, also if they compute it themselves."""
     return has_known_loss(model) or _kind_of(model).__module__.startswith(_DENOISERS)
+
+
+def compiled_wrappers(model: nn.Module, accelerator: Any) -> list[nn.Module]:
+    """Return the wrappers of ``torch.compile`` around the model and its parts, as far as the accelerator has them."""
+    own = set(model.modules())
+    modules = (module for outer in (model, *getattr(accelerator, "_models", ())) for module in outer.modules())
+    return [module for module in dict.fromkeys(modules) if is_compiled_module(module) and module._orig_mod in own]
+
+
+def has_static_shapes(compiled: list[nn.Module], accelerator: Any) -> bool:
+    """Return whether the model is compiled with ``dynamic=False``, by the script or by its accelerator."""
+    plugin = getattr(getattr(accelerator, "state", None), "dynamo_plugin", None)
+    if plugin is not None and plugin.backend != DynamoBackend.NO and plugin.dynamic is False:
+        return True
+    return any(getattr(wrapper.dynamo_ctx, "_dynamic", None) is False for wrapper in compiled)
+
+
+def has_static_graph(accelerator: Any) -> bool:
+    """Return whether DDP expects every backward pass to be like the first."""
+    holders = (getattr(accelerator, "ddp_handler", None), *getattr(accelerator, "_models", ()))
+    return any(getattr(holder, "static_graph", False) for holder in holders)
 
 
 def _kind_of(model: nn.Module) -> type:

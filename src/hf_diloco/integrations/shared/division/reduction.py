@@ -1,61 +1,75 @@
-"""Reads from the autograd graph how a loss was reduced to one number. Nothing here waits for the device."""
+"""Follows how a script reduces its loss to one number. Nothing here waits for the device."""
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor
-from torch.autograd.function import BackwardCFunction
+from torch.utils.weak import WeakTensorKeyDictionary
 
-# These are the values of `at::Reduction`.
-_MEAN, _SUM = 1, 2
-_SCALAR_OPERATIONS = ("AddBackward", "MulBackward", "DivBackward", "ToCopyBackward")
+from hf_diloco.integrations.shared.division.operations import Function, is_division, name_of, tensors_in
 
-
-def is_ddp_output(node: Any) -> bool:
-    """Return whether DDP has added a node, which passes each output of the model through."""
-    return bool(node.name() == "_DDPSinkBackward")
+IGNORED_LABEL = -100
+_SUMS = ("sum", "nansum")
+_CLASSIFICATION_LOSSES = ("cross_entropy", "nll_loss")
 
 
 class Reduction(NamedTuple):
-    """The operation that has reduced the first term of a loss.
+    """How the first term of a loss was reduced.
 
     Attributes:
-        node: That operation, or None if the loss has no graph.
-        division: The division that directly follows it, if there is one.
+        is_sum: Whether the values were added instead of averaged.
+        divisor: What a sum was then divided by, or the labels of a mean, each counted with the weight of its class.
     """
 
-    node: Any
-    division: Any = None
+    is_sum: bool = False
+    divisor: Tensor | float | None = None
 
-    @classmethod
-    def of(cls, loss: Tensor) -> Reduction:
-        """Follow a loss back through its factors and added terms."""
-        node: Any = loss.grad_fn
-        index, division = loss.output_nr, None
-        while node is not None and (is_ddp_output(node) or node.name().startswith(_SCALAR_OPERATIONS)):
-            if is_ddp_output(node):
-                node, index = node.next_functions[index] if index < len(node.next_functions) else (None, 0)
-            else:
-                division = node if node.name() == "DivBackward0" else None
-                node, index = next(operand for operand in node.next_functions if operand[0] is not None)
-        return cls(node, division)
 
-    @property
-    def is_hidden(self) -> bool:
-        """Whether the loss comes from compiled code or from a custom kernel."""
-        return isinstance(self.node, BackwardCFunction)
+class Reductions:
+    """Remembers the reduction behind each scalar that is computed from a model's outputs."""
 
-    @property
-    def is_sum(self) -> bool:
-        """Whether the operation adds its terms instead of averaging them."""
-        if self.node is None:
-            return False
-        return self.node.name().startswith("SumBackward") or getattr(self.node, "_saved_reduction", None) == _SUM
+    def __init__(self) -> None:
+        self._by_scalar = WeakTensorKeyDictionary()  # type: ignore[no-untyped-call]
 
-    @property
-    def divisor(self) -> Tensor | None:
-        """The labels, or the sum of their class weights, that the loss is averaged over, if the graph has them."""
-        if self.is_sum and self.division is not None:
-            return self.division._saved_other.detach()  # type: ignore[no-any-return]
-        if self.node is not None and self.node.name().startswith("NllLoss") and self.node._saved_reduction == _MEAN:
-            return self.node._saved_total_weight.detach()  # type: ignore[no-any-return]
+    def of(self, value: Tensor) -> Reduction | None:
+        """Return the reduction of a loss, or None if it comes from compiled code or from a custom kernel."""
+        return self._by_scalar.get(value)  # type: ignore[no-any-return, no-untyped-call]
+
+    def record(self, function: Function, args: Sequence[Any], kwargs: dict[str, Any], result: Any) -> Reduction | None:
+        """Record a call, and return its reduction if it has made a scalar from a larger tensor."""
+        if not isinstance(result, Tensor) or result.dim():
+            return None
+        operands = list(tensors_in([*args, *kwargs.values()]))
+        if any(operand.dim() for operand in operands):
+            if not result.requires_grad:
+                return None
+            is_sum = name_of(function) in _SUMS or kwargs.get("reduction") == "sum"
+            reduction = Reduction(is_sum, None if is_sum else count_labels(function, args, kwargs))
+            self._by_scalar[result] = reduction
+            return reduction
+        # Signs, factors and further terms do not change what the first term is averaged over.
+        first = next((known for known in map(self.of, operands) if known is not None), None)
+        if first is not None and first.is_sum and first.divisor is None and is_division(function, args):
+            first = Reduction(is_sum=True, divisor=args[1]) if is_count(args[1]) else Reduction()
+        if first is not None:
+            self._by_scalar[result] = first
         return None
+
+
+def is_count(value: Any) -> bool:
+    """Return whether a value is a single number without a gradient, as a count of labels is."""
+    if isinstance(value, Tensor):
+        return not (value.dim() or value.requires_grad)
+    return isinstance(value, int | float)
+
+
+def count_labels(function: Function, args: Sequence[Any], kwargs: dict[str, Any]) -> Tensor | None:
+    """Return the labels that a classification loss averages over, or None for any other call."""
+    if name_of(function) not in _CLASSIFICATION_LOSSES or len(args) != 2 or args[1].is_floating_point():
+        return None
+    labels: Tensor = args[1]
+    is_counted = labels != kwargs.get("ignore_index", IGNORED_LABEL)
+    weights: Tensor | None = kwargs.get("weight")
+    if weights is None:
+        return is_counted.sum()
+    return (weights.detach()[labels.long() * is_counted] * is_counted).sum()

@@ -119,8 +119,8 @@ class Recipe:
         """Record the share that a learner now trains."""
         learner = self._learners[learner_id]
         learner.held_share = schedule.batch_share if learner.spec.is_divisible else 1.0
-        num_units = schedule.mean_part(learner.spec.num_units(schedule.batch_share))
-        self._members[learner_id].step_spread = math.ceil(num_units) / math.floor(num_units)
+        units = learner.spec.units_around(schedule.batch_share)
+        self._members[learner_id].step_spread = units.largest / units.smallest
 
     def observe(self, learner_id: int, spec: StepSpec) -> None:
         """Record the step that a learner has found its loop to take."""
@@ -189,6 +189,7 @@ class Recipe:
             momentum_power=scaling.momentum_power,
             batch_share=learner.wanted_share,
             batch_growth=self.growth,
+            keeps_batch=float(self._batch.fails_on_parts),
             recipe_batch=float(self._batch.size),
             step_examples=float(learner.spec.num_examples),
             examples_per_count=float(self._batch.examples_per_count),
