@@ -43,7 +43,8 @@ def divided_batch(job: Job) -> Expected:
     recipe = job.scenario.recipe
     _restart(job, recipe, divide_batch="on")
     # A loop that counts its steps and has no accumulation stays eight of them ahead.
-    return Expected(num_examples=_NUM_EXAMPLES + (8 * _BATCH if recipe.shape == "break" else 0))
+    num_steps = _NUM_STEPS + (8 if recipe.shape == "break" else 0)
+    return Expected(num_examples=num_steps * recipe.step_size, batch_size=recipe.step_size)
 
 
 def edited_loop(job: Job) -> Expected:
@@ -231,7 +232,8 @@ CASES = [
     Case(edited_loop, "by hand", 3, {"save_steps": 2}, states_length=True),
     Case(divided_batch, "trainer", 3, _WHOLE | _BY_STEPS | {"data": "stream"}),
     Case(divided_batch, "trainer", 3, _WHOLE | _BY_STEPS | {"data": "files"}),
-    Case(divided_batch, "break", 3, _WHOLE | _BY_STEPS),
+    # To give back what its whole batches have added, this loop needs parts below its share of the batch.
+    Case(divided_batch, "break", 3, _WHOLE | _BY_STEPS | {"batch_size": 2 * _BATCH, "num_rows": 2000}),
     Case(epochs_of_accumulating_loop, "by hand", 3, _WHOLE),
     Case(explicit_epochs, "by hand", 3, {}),
     Case(explicit_steps, "by hand", 1, _BY_STEPS),

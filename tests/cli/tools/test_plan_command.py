@@ -65,10 +65,10 @@ def test_default_output_has_eight_rows_with_the_total_and_its_price(hf_diloco):
 def test_learners_divide_trainers_default_batch_unless_another_is_stated(hf_diloco):
     words = "plan", "1M", "--learners", 16, "--job-steps", 2400, "--details"
     out = hf_diloco(*words)[1]
-    assert "1,200, of 0.125 s each" in out
+    assert " 600, of 0.25 s each" in out
     assert "Pass the script's --gradient-accumulation-steps and --per-device-train-batch-size" in out
-    assert "up to 2 times as much" in out
-    assert "2,400, of 0.0625 s each" in hf_diloco(*words, "--per-device-train-batch-size", 16)[1]
+    assert "up to 4 times as much" in out
+    assert "2,400, of 0.0625 s each" in hf_diloco(*words, "--per-device-train-batch-size", 32)[1]
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from contextlib import closing
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn import functional
@@ -127,6 +128,19 @@ def test_finding_for_large_outputs(monkeypatch, loss_of, finding):
     monkeypatch.setattr(probe_module, "MAX_MEASURED_VALUES", SIZE)
     model, inputs = nn.Linear(3, 5), torch.randn(2, SIZE, 3)
     assert measure(model, lambda: loss_of(*map(model, inputs))) is finding
+
+
+@pytest.mark.parametrize(
+    ("loss_of", "finding"), [(functional.mse_loss, Finding.AVERAGES), (in_batch_negatives, Finding.COMPARES)]
+)
+def test_loss_is_measured_behind_ddp(loss_of, finding):
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        model = nn.Linear(3, 5)
+        parallel = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
+        assert measure(model, lambda: loss_of(*parallel(torch.randn(2 * SIZE, 3)).chunk(2))) is finding
+    finally:
+        dist.destroy_process_group()
 
 
 class PeakMemory(TorchDispatchMode):

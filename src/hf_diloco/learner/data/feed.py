@@ -158,7 +158,7 @@ class DataFeed(ABC):
         self.report_part_failure(error)
         self._report_end(DataFault("lost", (), error="" if is_expected or is_blameless(error) else describe(error)))
 
-    def report_part_failure(self, error: BaseException) -> None:
+    def report_part_failure(self, error: BaseException | None) -> None:
         """Tell the syncer what an exception that ends training says about dividing the batch.
 
         The division is blamed instead of the data if the script has yet to complete a step with one of the sizes in

@@ -81,7 +81,7 @@ class LossProbe:
 
     def __init__(self, model: nn.Module, compiled: Sequence[nn.Module] = (), *, may_differentiate: bool) -> None:
         self._may_differentiate = may_differentiate
-        self._origins = WeakTensorKeyDictionary()  # type: ignore[no-untyped-call]
+        self._origins = WeakTensorKeyDictionary()
         self._reductions = Reductions()
         self._hooks = Hooks()
         self.watch = OperationWatch(model, compiled, self._call)

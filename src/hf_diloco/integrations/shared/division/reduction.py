@@ -29,7 +29,7 @@ class Reductions:
     """Remembers the reduction behind each scalar that is computed from a model's outputs."""
 
     def __init__(self) -> None:
-        self._by_scalar = WeakTensorKeyDictionary()  # type: ignore[no-untyped-call]
+        self._by_scalar = WeakTensorKeyDictionary()
 
     def of(self, value: Tensor) -> Reduction | None:
         """Return the reduction of a loss, or None if it comes from compiled code or from a custom kernel."""
@@ -68,7 +68,7 @@ def count_labels(function: Function, args: Sequence[Any], kwargs: dict[str, Any]
     if name_of(function) not in _CLASSIFICATION_LOSSES or len(args) != 2 or args[1].is_floating_point():
         return None
     labels: Tensor = args[1]
-    is_counted = labels != kwargs.get("ignore_index", IGNORED_LABEL)
+    is_counted: Tensor = labels != kwargs.get("ignore_index", IGNORED_LABEL)
     weights: Tensor | None = kwargs.get("weight")
     if weights is None:
         return is_counted.sum()
