@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-
 from support.quick import SAMPLE_RUNS, UNIT_TESTS_AMONG_THEM, WHOLE_RUNS, is_quick
 from support.regression import KILLS_OVER_RPC, LEFT_OUT, SELECTED, is_regression
 

@@ -7,7 +7,6 @@ import sys
 from pathlib import Path
 
 import pytest
-
 from support.cpu_time import COLLECTION
 
 pytestmark = pytest.mark.distributed
