@@ -14,6 +14,7 @@ from workloads.methods import METHODS, real_size
 from workloads.tasks import TASKS
 
 from hf_diloco import SyncerConfig
+from hf_diloco.algorithm.part_sizes import part_sizes
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import StepSpec
 from hf_diloco.tools.simulate.virtual_network import Speed
@@ -216,7 +217,9 @@ def global_loss(run: VirtualRun, recipe: Recipe) -> float:
 
 def _train_ideally(job: Job, seed: int) -> Outcome:
     """Train on the smallest batch that gives each machine work, and return the best result of three rates."""
-    growth = max(job.num_machines // (job.accumulation * job.step_spec.num_slices), 1)
+    num_slices = job.step_spec.num_slices
+    num_smallest_parts = job.accumulation * num_slices // part_sizes(num_slices)[0]
+    growth = max(job.num_machines // num_smallest_parts, 1)
     recipe = replace(job.recipe, batch_size=job.recipe.batch_size * growth, num_steps=job.recipe.num_steps // growth)
     rates = {recipe.lr * growth**power for power in (0, 0.5, 1)}
     loss = min(train_alone(replace(recipe, lr=lr), seed).loss for lr in rates)

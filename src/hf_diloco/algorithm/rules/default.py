@@ -17,9 +17,9 @@ from the *size* σ of the noise in D. The learners trained at c times their rate
     Θ ← Θ - √s B (D + μb) / z
 
 In a run from scratch, the lower bound of B falls from c^(1/3) on four learners to c on twelve. B is then also
-multiplied by L. The schedule is at the share r of its peak, and whitening multiplies a dominant direction by a.
+multiplied by L. The schedule is at the share q of its peak, and whitening multiplies a dominant direction by a.
 
-    L = 0.03 √(k/24) r c ‖Θ‖ / ‖D‖              This is between 1 and 1/a.
+    L = 0.03 √(k/24) q c ‖Θ‖ / ‖D‖              This is between 1 and 1/a.
 
 At a very low rate, the dominant direction is all that matters, and L gives it back its length. A fragment with an
 adapter has its own boost, and no momentum.
