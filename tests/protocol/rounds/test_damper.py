@@ -12,23 +12,25 @@ from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.schedule import StepSpec
 from hf_diloco.protocol.syncer.damping.control import MergeMeasures, MergeTime, plan_whitening
 from hf_diloco.protocol.syncer.damping.damper import Damper
+from hf_diloco.protocol.syncer.progress.throughput import CombinedWork
 
 pytestmark = pytest.mark.fast
 
 STEP_SECONDS = 1 / 18  # Three quarters of 24 steps then last 1 s.
 
 
-def new_damper(rate_factor=1.0, width=64):
+def new_damper(rate_factor=1.0, width=64, speeds=(1, 1, 1, 1), is_from_scratch=False):
     member = SimpleNamespace()
-    members = SimpleNamespace(work=SimpleNamespace(num_learners=4), values=list, connected=lambda: [member])
-    damper = Damper(SyncerConfig(num_fragments=1), members, 0, rate_factor)
+    members = SimpleNamespace(work=CombinedWork(dict(enumerate(speeds))), values=list, connected=lambda: [member])
+    damper = Damper(SyncerConfig(num_fragments=1), members, 0, rate_factor, is_from_scratch=is_from_scratch)
     hello = replace(make_hello("a"), shapes=[("weight", (width, width))], step=StepSpec(is_scalable=True))
     damper.introduce(member, hello)
     return damper, member
 
 
-def update(rate_factor, steps=24, tokens=24, diverged_at=None):
-    return SimpleNamespace(rate_factor=rate_factor, steps=steps, tokens=tokens, diverged_at=diverged_at)
+def update(rate_factor, steps=24, tokens=24, diverged_at=None, min_rate=1.0, max_rate=1.0):
+    rates = {"rate_factor": rate_factor, "min_rate": min_rate, "max_rate": max_rate}
+    return SimpleNamespace(steps=steps, tokens=tokens, diverged_at=diverged_at, **rates)
 
 
 def pattern(durations, rate_factor=1.0, size=0.1):
@@ -57,6 +59,19 @@ def test_merge_weights_the_factors_as_it_weights_the_updates(updates, expected):
     damper, _ = new_damper(rate_factor=0.5)
     damping = damper.begin_merge(0, updates, 24, interval=24, num_learners=4)
     assert (damping and damping.rate_factor) == expected
+
+
+@pytest.mark.parametrize(("min_rate", "max_rate", "rate_share"), [(0.2, 0.4, 0.3), (1, 25, 1), (1e-12, 1e-12, 0)])
+def test_merge_states_the_share_of_the_peak_rate(min_rate, max_rate, rate_share):
+    damper, _ = new_damper(is_from_scratch=True)
+    updates = [update(1, min_rate=min_rate, max_rate=max_rate)] * 2
+    assert damper.begin_merge(0, updates, 24, interval=24, num_learners=4).rate_share == rate_share
+
+
+@pytest.mark.parametrize(("third_speed", "rate_factor"), [(0.25, 1), (1, 0.667)])
+def test_slow_third_learner_does_not_lower_the_rate_of_a_pair(third_speed, rate_factor):
+    damper, _ = new_damper(0.5, speeds=(1, 1, third_speed), is_from_scratch=True)
+    assert damper.rate_factor == rate_factor
 
 
 @pytest.mark.parametrize(("rate_factor", "is_shown"), [(0.5, True), (1.0, False)])
