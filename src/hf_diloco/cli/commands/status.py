@@ -50,8 +50,8 @@ def _how_to_join(run: str, token_file: Path | None) -> str:
         command = join_command(run, str(token_file or os.environ.get("HF_DILOCO_TOKEN_FILE", TOKEN_COPY)))
         lines = f"Start your training script on this machine:\n  {command}"
         with contextlib.suppress(DiLoCoError):  # The run holds no job.
-            remote.ask(GetJob())
-            lines = f"To add a machine, paste this line there:\n  {job_command(run, remote.auth_token())}"
+            if remote.ask(GetJob()).files:
+                lines = f"To add a machine, paste this line there:\n  {job_command(run, remote.auth_token())}"
     else:
         directory = RunDirectory(run, create=False)
         token = read_secret_file(directory.token) if directory.job.exists() else None
