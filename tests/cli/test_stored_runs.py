@@ -46,6 +46,7 @@ FORMATS = {
     "28f61b4": 11,
     "e31f70a": 12,
     "15607a8": 13,
+    "a60f3a6": 14,
 }
 MERGE_RULES = dict.fromkeys(RELEASES, "rms") | {"b697e99": "rda-per-tensor", "2546aff": "rda"}
 EXPORTS = json.loads((FIXTURES / "exports.json").read_text())

@@ -20,6 +20,7 @@ RELEASES = (
     "28f61b4",
     "e31f70a",
     "15607a8",
+    "a60f3a6",
 )
 ALL_RUNS = [
     (release, path.name.removesuffix(".tar.gz"))

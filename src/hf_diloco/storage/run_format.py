@@ -17,7 +17,7 @@ from hf_diloco.storage.files import building, exists, link_or_copy
 from hf_diloco.storage.migrations.chain import FIRST_FORMAT
 from hf_diloco.storage.migrations.directory import MARKERS
 
-RUN_FORMAT = 14  # Raise it once in each release that changes a stored record.
+RUN_FORMAT = 15  # Raise it once in each release that changes a stored record.
 NAME = "format.json"
 _BACKED_UP = (
     "checkpoints", "joint", "hourly", "fallback", "journal", "model", "tape", "tape.jsonl", "config.json", NAME,

@@ -6,6 +6,7 @@
 | 2 | 0.2 and 0.3 |
 | 3 to 13 | 0.4 to 0.14 |
 | 14 | 0.15 |
+| 15 | 0.16 |
 
 Since format 14, a checkpoint states its format, and skips the steps that it does not need. Other records go through
 their whole chain, because a resumed run mixes the formats of several releases in one directory, and even on one tape.
