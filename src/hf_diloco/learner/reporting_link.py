@@ -4,6 +4,7 @@ Trainer evaluates for the last time after its learner has received the final mod
 often the best one, so the connection stays open for it. The learner takes no further part in the protocol meanwhile.
 The connection also stays open for what the last callbacks write into the model, and for a script that ends with the
 run's best model to download or upload it. A learner that stops early and leaves a run that goes on can only upload.
+Such a script repeats its last report and its offer on each new connection, until the syncer has confirmed them.
 """
 
 import logging
@@ -14,10 +15,12 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from hf_diloco import timebase as time
 from hf_diloco.core.packing import pack_tensors
-from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, Received
+from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Received
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.learner.last_upload import amendment_parts
+from hf_diloco.protocol.messages.script_results import RECONNECT_SECONDS
 
 logger = logging.getLogger(__name__)
 
@@ -51,13 +54,19 @@ class ReportingLink:
         self._unfrozen: ms.Unfrozen | None = None
         self._first_syncer = 0
         self._release: ms.Released | None = None  # on the current connection
-        self._is_latecomer = False  # It was released before its first report, so no best model was announced to it.
+        self._is_up = False
+        self._has_failed = False  # The link does not reconnect.
         self._stays_open = False
         self._drain_seconds = 0.0
 
     @property
     def _has_final_model(self) -> bool:
         return self._release is not None and self._release.is_final
+
+    @property
+    def lacks_last_score(self) -> bool:
+        """Whether the run needed the score of its final model when it released the learner."""
+        return self._release is not None and self._release.lacks_last_score
 
     def await_final_loss(self, owner: object) -> None:
         """Stay open after the training until the final loss is reported, ``owner`` is deleted or the process exits."""
@@ -72,7 +81,6 @@ class ReportingLink:
 
     def report(self, report: ms.ScriptEvaluated) -> None:
         """Send a report without waiting. During an outage, only the latest one is kept."""
-        self._is_latecomer |= self._has_final_model and self._report is None
         self._report = replace(report, first_syncer=self._first_syncer)
         self._link.send(self._report)
         if report.latest is not None and report.latest.model == "final" and not report.loads_best:
@@ -108,24 +116,37 @@ class ReportingLink:
         """Send one part and wait for its receipt."""
         return self._ask(message, payload, ms.AuxiliaryReceived, interrupted) is not None
 
-    def offer_best(self, score: ms.Score | None, interrupted: Callable[[], bool]) -> tuple[str, ...]:
-        """Offer the model of ``score`` if the syncer may lack it, and return the names of the tensors that it wants.
+    def offer_best(
+        self, score: ms.Score | None, interrupted: Callable[[], bool], *, ends_selection: bool = False
+    ) -> tuple[str, ...]:
+        """Offer the model of ``score``, and return the names of the tensors that the syncer wants.
 
-        Afterwards, :attr:`best_model` is also known to a learner that has joined a finished run.
+        Afterwards, the syncer has stored the last report and :attr:`best_model` is current, unless the syncer has been
+        unreachable for ``RECONNECT_SECONDS``.
         """
-        best, is_lacking = self.best_model, False
-        if best is not None and score is not None and score.value is not None:
-            cost = -score.value if score.greater_is_better else score.value
-            is_lacking = cost < best.cost or (cost == best.cost and not best.is_exact)
-        if not (is_lacking or self._is_latecomer):
-            return ()
-        answer = self._ask(ms.OfferBest(score=score), _in_order(), ms.BestWanted, interrupted)
-        return answer.message.names if answer and isinstance(answer.message, ms.BestWanted) else ()
+        offer = ms.OfferBest(score=score, ends_selection=ends_selection)
+        while self._stays_open and self._reconnect(interrupted):
+            answer = self._ask(offer, _in_order(), ms.BestWanted, interrupted)
+            if answer is not None and isinstance(answer.message, ms.BestWanted):
+                return answer.message.names
+            if interrupted():
+                break
+        return ()
 
-    def upload_best(self, values: Mapping[str, Tensor], interrupted: Callable[[], bool]) -> bool:
-        """Send some of the tensors that the syncer wants, and return whether it has stored them."""
+    def _reconnect(self, interrupted: Callable[[], bool]) -> bool:
+        """Wait for a connection, and return whether there is one."""
+        if not self._is_up:
+            logger.info("Waiting up to %g s for the syncer, to confirm the last evaluation.", RECONNECT_SECONDS)
+        deadline = time.monotonic() + RECONNECT_SECONDS
+        while not (self._is_up or self._has_failed or interrupted()) and time.monotonic() < deadline:
+            if isinstance(event := self.receive(_POLL_SECONDS), Received):
+                event.release()
+        return self._is_up
+
+    def upload_best(self, values: Mapping[str, Tensor], interrupted: Callable[[], bool]) -> bool | None:
+        """Send some wanted tensors. Return whether the syncer has stored them, or None if it has not answered."""
         answer = self._ask(ms.BestTensors(), pack_tensors(values), ms.BestReceived, interrupted)
-        return answer is not None and answer.message == ms.BestReceived(is_stored=True)
+        return None if answer is None else answer.message == ms.BestReceived(is_stored=True)
 
     def download_best(self, digest: str, interrupted: Callable[[], bool], fragment_index: int | None) -> Tensor | None:
         """Return the payload of a ``BestPart``, or None if it does not arrive."""
@@ -137,10 +158,10 @@ class ReportingLink:
         self, message: ms.Message, payload: Tensor, answer: type[ms.Message], interrupted: Callable[[], bool]
     ) -> Received | None:
         """Send a message and return a copy of its answer. The threads of the exchange have ended, so none takes it."""
-        if not self._stays_open:
+        if not (self._stays_open and self._is_up):
             return None
         self._link.send(message, payload)
-        while self._release is not None:
+        while self._is_up:
             event = self.receive(_POLL_SECONDS)
             if isinstance(event, Received):
                 content = None if event.payload is None else event.payload.clone()
@@ -183,8 +204,12 @@ class ReportingLink:
                 self.best_model = best_model
             case Received(message=ms.Released() as release):
                 self._release = release
+            case LinkUp():
+                self._is_up = True
+                if self._stays_open and self._report is not None:  # No welcome follows a goodbye.
+                    self._link.send(self._report)
             case LinkDown():
-                self._release = None
+                self._release, self._is_up, self._has_failed = None, False, event.fatal is not None
         return event
 
     def queued_bytes(self) -> int:

@@ -171,6 +171,8 @@ class RunCoordinator:
         self._had_stopped_early = saved is not None and resumption.history.final and saved.facts.has_stopped_early
         self.best_upload = BestUpload(self.catalog, self.initial_model, run_spec.layout, links, run_directory)
         self.score_reports = ScoreReports(self.catalog, self.view, tape, links, run_directory.path)
+        if saved is not None and resumption.history.final and not resumption.history.finished:
+            self.score_reports.expect_returns({who: self.ledger.account(who).host for who in self.view.members})
         first_step = self.catalog.scale.step(self.outer_step)
         self.evaluations = EvaluationSchedule(self.view, links, tape, self.ledger, self.score_reports, first_step)
         self.amendments = Amendments(self.initial_model.auxiliary, self.view.members, self.ledger, links)
@@ -332,7 +334,7 @@ class RunCoordinator:
 
     def disconnect(self, learner_id: int, reason: str) -> None:
         """Record that a learner's connection has ended, unless the learner has already said goodbye."""
-        self.score_reports.forget(learner_id)
+        self.score_reports.disconnect(learner_id, was_uploading=self.best_upload.is_from(learner_id))
         self.amendments.forget(learner_id)
         self.best_upload.forget(learner_id)
         if self._is_connected(learner_id):
@@ -652,7 +654,8 @@ class RunCoordinator:
         has_final_model = isinstance(message, ms.Released) and message.is_final
         if has_final_model or isinstance(message, ms.Suspend):
             self.evaluations.final.ask_one_of(action.learner_ids)
-        if has_final_model:
+        if isinstance(message, ms.Released) and message.is_final:
+            message = replace(message, lacks_last_score=self.score_reports.lacks_last_score)
             payload = self.initial_model.auxiliary.final_buffers
         if isinstance(message, ms.Start):
             self._tape.record(events.Begin(learner_ids=list(action.learner_ids), outer_step=message.outer_step))

@@ -588,6 +588,53 @@ def test_syncer_ends_although_a_script_never_takes_its_last_evaluation(run, monk
     assert "eval_loss" in trainer.evaluate()
 
 
+class InLastEvaluation(TrainerCallback):
+    """Calls a function once, when the syncer has exported the final model and its score is still unknown."""
+
+    def __init__(self, run, function):
+        self._run, self._function = run, function
+
+    def on_prediction_step(self, args, state, control, **kwargs):
+        if state.global_step == state.max_steps and self._function:
+            wait_until((self._run.directory.model / "model.safetensors").exists, "the export")
+            function, self._function = self._function, None
+            function()
+
+
+@pytest.mark.parametrize("last_accuracy", [0.4, 0.9])
+def test_last_score_and_best_model_are_repeated_on_a_new_connection(run, last_accuracy):
+    run = run()
+    breaks = InLastEvaluation(run, lambda: run.hub.drop(0, "the network failed"))
+    run.train(trainer := as_only_reader(selecting(run, [0.5, last_accuracy], breaks, max_steps=4)))
+    assert [one.value for one in best_of(run)] == [max(0.5, last_accuracy)]
+    assert_equal(weights_in(run.directory.model), dict(trainer.model.state_dict()))
+    assert not is_incomplete(run.directory.load_status())
+
+
+@pytest.mark.parametrize("last_accuracy", [0.4, 0.9])
+def test_final_model_stays_until_its_score_is_known(run, monkeypatch, caplog, last_accuracy):
+    monkeypatch.setattr("hf_diloco.syncer.learners.score_reports.RECONNECT_SECONDS", 0.0)
+    first = run()
+    crashes = InLastEvaluation(first, Mock(side_effect=MemoryError))
+    trainer = as_only_reader(selecting(first, [0.5], crashes, max_steps=4))
+    first.thread.start()
+    with pytest.raises(MemoryError):
+        trainer.train()
+    adapter(trainer).close()
+    first.thread.join(DEADLINE_SECONDS)
+    final, earlier = weights_in(first.directory.model), weights_in(trainer.state.best_model_checkpoint)
+    assert_equal(trainer.model.state_dict(), final)
+    assert is_incomplete(first.directory.load_status())
+    assert re.search("holds the final model, whose score has not arrived.*accuracy 0.5.*--extend", summary(first))
+
+    second = run(may_extend=True)
+    second.train(latecomer := as_only_reader(selecting(second, [last_accuracy], max_steps=4)))
+    assert not is_incomplete(second.directory.load_status())
+    for found in (latecomer.model.state_dict(), weights_in(second.directory.model)):
+        assert_equal(found, final if last_accuracy > 0.5 else earlier)
+    assert "cannot load" not in caplog.text
+
+
 def test_last_model_can_be_the_best_until_a_rollback_undoes_it(run):
     run = run()
     run.train(selecting(run, [0.1, 0.2, 0.3, 0.4, 0.5, 0.6]))

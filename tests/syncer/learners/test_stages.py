@@ -6,6 +6,7 @@ import pytest
 
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry
+from hf_diloco.protocol.syncer.ending.stages import RunPhase
 from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import read_history
@@ -13,7 +14,7 @@ from hf_diloco.storage.status_file import KeptModel, Status
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.learners.score_reports import ScoreReports
 from hf_diloco.syncer.status.offers import script_results
-from hf_diloco.syncer.status.scores import selected_score
+from hf_diloco.syncer.status.scores import selected_score, undecided_rival
 
 pytestmark = pytest.mark.fast
 
@@ -29,7 +30,7 @@ class Syncer:
     def restart(self):
         self.incarnation += 1
         self.catalog = Catalog(read_history(self.directory.tape).scores, Ancestry(), ())
-        rounds = Mock(incarnation=self.incarnation)
+        rounds = Mock(incarnation=self.incarnation, phase=RunPhase.TRAINING)
         self.evaluations = ScoreReports(self.catalog, rounds, self.tape, self.links, self.directory.path)
 
     def report(self, learner_id, data, value, *, metric="loss", first_syncer=None, model="global"):
@@ -83,7 +84,10 @@ def test_oldest_set_that_is_evaluated_until_the_end_selects_the_model(syncer, fi
         syncer.report("abc".index(data), data, 2.0, model="final")
     kept = {data: KeptModel(checkpoint_step=step, is_exact=True, steps_ahead=0) for step, data in enumerate("abc")}
     status = Status(state="finished", script_results=script_results(syncer.catalog), kept_models=kept)
-    assert selected_score(status).stage == expected
+    if finishers:
+        assert selected_score(status).stage == expected
+    else:
+        assert (selected_score(status), undecided_rival(status).stage) == (None, expected)
     assert syncer.best[0] == (expected, 1.0)
 
 

@@ -334,7 +334,7 @@ class TrainerAdapter:
             self._session.stale_copies.release()
             self._begin_epoch()
         elif not member.stop_requested:
-            self._evaluations.review_best(member)
+            self._evaluations.review_best(member, has_trained=self._session.num_steps > 0)
 
     def after_prediction(self) -> None:
         """Abort the evaluation if the learner is being preempted."""
@@ -388,7 +388,9 @@ class TrainerAdapter:
         has_loaded_best = self._session.has_loaded_best
         member.shutdown.keep_global(self.trainer.state.best_model_checkpoint if has_loaded_best else None)
         if not member.stop_requested:
-            has_loaded_best |= self._evaluations.load_best_of_run(member, has_checkpoint=has_loaded_best)
+            has_loaded_best |= self._evaluations.load_best_of_run(
+                member, has_checkpoint=has_loaded_best, has_trained=self._session.num_steps > 0
+            )
         if member.stop_requested:
             self._exit_preempted(after=self._callback())
         self._evaluations.end(member)

@@ -85,19 +85,29 @@ class Evaluations:
         if self._stage is not None:
             self._report(member)
 
-    def review_best(self, member: Membership) -> None:
+    def review_best(self, member: Membership, *, has_trained: bool) -> None:
         """Decide which checkpoint Trainer loads after its last step. Call this on all ranks."""
         previous = self._best.score
         if self._stage is not None and self._trainer.args.load_best_model_at_end:
             self._best.review(member, self._stage)
+            if not has_trained and self._latest is None:
+                self._evaluate_for_latecomer(member)
         if self._best.score is not None and self._best.score != previous:
             self._is_best_global = self._best.score.model != "local"
 
-    def load_best_of_run(self, member: Membership, *, has_checkpoint: bool) -> bool:
+    def _evaluate_for_latecomer(self, member: Membership) -> None:
+        """Evaluate the final model if the processes that have trained it have not reported its score."""
+        is_wanted = isinstance(member.learner, Leader) and member.learner.reports.lacks_last_score
+        if member.data.gather(is_wanted)[0] and member.holds_global and (metrics := self._measure()):
+            self._latest = self._describe(member, metrics, "eval")
+            self._best.give_way_to(self._latest)
+            self._report(member)
+
+    def load_best_of_run(self, member: Membership, *, has_checkpoint: bool, has_trained: bool) -> bool:
         """Exchange best models with the syncer, and return whether the syncer's is loaded. Call this on all ranks."""
         if not self._trainer.args.load_best_model_at_end:
             return False
-        self._best.upload(member, is_loaded=has_checkpoint)
+        self._best.upload(member, is_loaded=has_checkpoint, ends_selection=has_trained)
         if (best := self._best.to_download(member)) is None:
             return False
         logger.info("%s downloads the best model of the run", member)
@@ -120,6 +130,11 @@ class Evaluations:
         return True
 
     def _measure_score(self) -> float | None:
+        args = self._trainer.args
+        metric = finite(self._measure().get(f"eval_{metric_name(args)}"))
+        return None if metric is None else metric_cost(args, metric)
+
+    def _measure(self) -> Mapping[str, Any]:
         trainer = self._trainer
         with (
             contextlib.suppress(EvaluationAborted),
@@ -127,9 +142,8 @@ class Evaluations:
             temporarily(trainer.state, "log_history", []),  # The model card lists these evaluations by their step.
             _without_early_stopping(trainer),
         ):
-            metric = finite(trainer.evaluate().get(f"eval_{metric_name(trainer.args)}"))
-            return None if metric is None else metric_cost(trainer.args, metric)
-        return None
+            return trainer.evaluate()
+        return {}
 
     def end(self, member: Membership) -> None:
         """Prepare to report an evaluation that follows the training."""

@@ -66,3 +66,4 @@ class Released(Message):
 
     uploads: bool = False  # This learner pushes the model to the Hub.
     is_final: bool = True  # Otherwise its script has stopped early, its steps are merged, and the others train on.
+    lacks_last_score: bool = False  # The run selects a best model, and no script has reported its last evaluation.

@@ -8,6 +8,8 @@ from hf_diloco.protocol.messages.base import Message
 
 # These are a learner's own parameters, the global model during the run, and the global model that the run has saved.
 EvaluatedModel = Literal["local", "global", "final"]
+# A learner that has left the run and the syncer wait this long for each other, if its last score or best model is due.
+RECONNECT_SECONDS = 60.0
 
 
 class WeightsId(NamedTuple):
@@ -91,9 +93,13 @@ class BestModel(Message):
 
 
 class OfferBest(Message):
-    """Offers the best checkpoint after the goodbye, if the learner has one. The answer follows any ``BestModel``."""
+    """Offers the best checkpoint after the goodbye, if the learner has one.
+
+    The answer follows any ``BestModel``, and confirms that the learner's reports are stored.
+    """
 
     score: Score | None
+    ends_selection: bool = False  # The script has reported every evaluation that it takes.
 
 
 class BestWanted(Message):

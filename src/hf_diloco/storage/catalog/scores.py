@@ -76,6 +76,7 @@ class CurrentStage(Struct, frozen=True, kw_only=True):
     incarnation: int  # This is the last syncer under which a learner has joined the stage.
     others: tuple[str, ...] = ()  # These stages run beside it, for learners with other evaluation sets.
     loads_best: bool = False  # Its scripts end with their best model, which is therefore the result of the run.
+    is_open: bool = False  # Such a script may have a score that the run lacks, so its best model is not known yet.
 
     def deciding_name(self, recent: Sequence[ScriptScore]) -> str:
         """Return the oldest of the stages that was evaluated until the end. The others have missed the later models."""
@@ -180,7 +181,7 @@ class Scores(Struct, frozen=True, kw_only=True):
     def continued(self) -> Scores:
         """Return the scores for a run that trains on. No evaluated model is final, and its script may select none."""
         entries, recent = tuple(map(_not_final, self.entries)), tuple(map(_not_final, self.recent))
-        stages = {metric: replace(stage, loads_best=False) for metric, stage in self.stages.items()}
+        stages = {metric: replace(stage, loads_best=False, is_open=False) for metric, stage in self.stages.items()}
         return replace(self, entries=entries, recent=recent, stages=stages)
 
 

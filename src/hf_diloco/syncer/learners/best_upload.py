@@ -99,9 +99,13 @@ class BestUpload:
         elif isinstance(message, ms.NeedBestPart) and message.digest.startswith(UPLOADED):
             self._links.send([learner_id], ms.BestPart(), self._read_part(message))
 
+    def is_from(self, learner_id: int) -> bool:
+        """Return whether a learner is uploading its model."""
+        return self._transfer is not None and self._transfer.learner_id == learner_id
+
     def forget(self, learner_id: int) -> None:
         """Give up the upload of a learner whose connection has ended."""
-        if self._transfer is not None and self._transfer.learner_id == learner_id:
+        if self.is_from(learner_id):
             self._discard()
 
     def close(self) -> None:

@@ -1,19 +1,23 @@
 """Passes the learners' evaluations to the catalog and the tape, announces the best, and waits for the last."""
 
 import logging
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+
+from msgspec import structs
 
 from hf_diloco import timebase as time
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.messages.script_results import RECONNECT_SECONDS
 from hf_diloco.protocol.syncer.ending.stages import RunPhase
 from hf_diloco.protocol.syncer.membership.hangs import HUNG_SECONDS
-from hf_diloco.protocol.syncer.membership.member_states import Connection
+from hf_diloco.protocol.syncer.membership.member_states import LINKED, Connection
 from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.storage import events
 from hf_diloco.storage.catalog.catalog import Catalog, Offer
-from hf_diloco.storage.catalog.scores import ScriptScore
+from hf_diloco.storage.catalog.scores import CurrentStage, ScriptScore
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.export.best_parts import read_part
 from hf_diloco.syncer.learners.best_upload import UPLOADED, upload_digest
@@ -33,6 +37,9 @@ class ScoreReports:
     """The syncer's side of ``learner.reporting_link``.
 
     An event that enters a score is durable, because the next checkpoint may delete the model that it supersedes.
+
+    A stage that selects the run's model is *open* from its first report until the score of the final model arrives, or
+    until its scripts have said that they evaluate nothing further. While it is open, no model replaces the final one.
     """
 
     def __init__(self, catalog: Catalog, rounds: RoundsView, tape: Tape, links: SyncerLinks, run_dir: Path) -> None:
@@ -49,16 +56,37 @@ class ScoreReports:
         # These learners have left the run and evaluate the final model. Each heartbeat moves their deadline.
         self._deadlines: dict[int, float] = {}
         self._uncertain: set[int] = set()  # Their scripts may not evaluate it at all.
+        self._selecting: dict[int, str] = {}  # These learners have yet to end their selection by a metric.
+        self._away: set[int] = set()  # These have left the run, and then lost their connection.
+
+    def expect_returns(self, hosts: Mapping[int, str]) -> None:
+        """Accept the last reports of learners that may have left the run under a syncer which has died since."""
+        for learner_id, host in hosts.items():
+            self._hosts[learner_id] = host.partition(",")[0]
+            self._await_return(learner_id)
+
+    def _await_return(self, learner_id: int) -> None:
+        self._away.add(learner_id)
+        self._deadlines[learner_id] = time.monotonic() + RECONNECT_SECONDS
 
     def join(self, learner_id: int, hello: ms.Hello) -> None:
         """Accept the reports of an admitted learner."""
         self.forget(learner_id)
         self._hosts[learner_id] = hello.host.partition(",")[0]
 
+    def disconnect(self, learner_id: int, *, was_uploading: bool = False) -> None:
+        """Forget a learner whose connection has ended, unless it has left the run and will repeat what is missing."""
+        host = self._hosts.get(learner_id, "")
+        may_return = self.has_stayed(learner_id) and (was_uploading or learner_id in (*self._selecting, *self._away))
+        self.forget(learner_id)
+        if may_return and self._rounds.phase is not RunPhase.TRAINING:
+            self.expect_returns({learner_id: host})
+
     def forget(self, learner_id: int) -> None:
-        """Forget a learner whose connection has ended."""
-        for by_learner in (self._hosts, self._stages, self._announced, self._deadlines):
+        """Accept no further report of a learner."""
+        for by_learner in (self._hosts, self._stages, self._announced, self._deadlines, self._selecting):
             by_learner.pop(learner_id, None)
+        self._away.discard(learner_id)
         self._uncertain.discard(learner_id)
         self._catalog.end_evaluation(learner_id)
         self._offers = []  # Its checkpoint may be out of the others' reach now.
@@ -67,6 +95,9 @@ class ScoreReports:
         """Follow the messages of a learner, including those after its goodbye."""
         if learner_id not in self._hosts:
             return
+        if learner_id in self._away:
+            self._away.discard(learner_id)
+            self._renew_deadline(learner_id)
         if isinstance(message, ms.EvaluationBegins):
             self._catalog.begin_evaluation(learner_id, message.weights)
         elif isinstance(message, ms.Evaluated):
@@ -75,6 +106,7 @@ class ScoreReports:
         elif isinstance(message, ms.ScriptEvaluated):
             self._record_report(learner_id, message)
         elif isinstance(message, ms.OfferBest):
+            self._end_selection(learner_id, is_complete=message.ends_selection)
             self.poll()  # The learner takes the answer to mean that it has heard of the best model.
         elif isinstance(message, ms.NeedBestPart) and not message.digest.startswith(UPLOADED):
             if self.has_stayed(learner_id):
@@ -84,9 +116,41 @@ class ScoreReports:
                 self._uncertain.add(learner_id)
             elif isinstance(message, ms.Alive) and message.begins_evaluation:
                 self._uncertain.discard(learner_id)
-            member = self._rounds.members.get(learner_id)
-            seconds = _UNCERTAIN_SECONDS if learner_id in self._uncertain else HUNG_SECONDS
-            self._deadlines[learner_id] = time.monotonic() + (member.timeout(seconds) if member else seconds)
+            self._renew_deadline(learner_id)
+
+    def _renew_deadline(self, learner_id: int) -> None:
+        member = self._rounds.members.get(learner_id)
+        seconds = _UNCERTAIN_SECONDS if learner_id in self._uncertain else HUNG_SECONDS
+        self._deadlines[learner_id] = time.monotonic() + (member.timeout(seconds) if member else seconds)
+
+    @property
+    def lacks_last_score(self) -> bool:
+        """Whether a stage is open."""
+        return any(stage.is_open for stage in self._catalog.scores.stages.values())
+
+    def _lacks_result(self) -> bool:
+        """Return whether a learner could still bring a score or a saved model that decides the run's result."""
+        catalog = self._catalog
+        inexact = [offer.score for offer in catalog.offers if not has_evaluated_weights(offer)]
+        return self.lacks_last_score or any(one.checkpoint and one.loads_best for one in (*inexact, *catalog.lost))
+
+    def _end_selection(self, learner_id: int, *, is_complete: bool) -> None:
+        metric = self._selecting.pop(learner_id, None)
+        if metric is not None and is_complete and not any(map(self._may_evaluate, self._selecting)):
+            self._close(metric)
+
+    def _may_evaluate(self, learner_id: int) -> bool:
+        member = self._rounds.members.get(learner_id)
+        return self.has_stayed(learner_id) or (member is not None and member.connection in LINKED and member.can_help)
+
+    def _close(self, metric: str) -> None:
+        if (stage := self._catalog.scores.stages.get(metric)) is not None:
+            self._set_stage(metric, structs.replace(stage, is_open=False))
+
+    def _set_stage(self, metric: str, stage: CurrentStage) -> None:
+        if stage != self._catalog.scores.stages.get(metric):
+            self._tape.record(events.Stage(metric=metric, stage=stage), durable=True)
+            self._catalog.update(self._catalog.scores.with_stage(metric, stage))
 
     def has_stayed(self, learner_id: int) -> bool:
         """Return whether a learner has kept its connection after its goodbye."""
@@ -116,6 +180,10 @@ class ScoreReports:
                 self._announce(offer)
 
     def _announce(self, offer: Offer) -> None:
+        # The final model is always kept, but a script must not take it for the best if a better one is saved.
+        lost = [one for one in self._catalog.lost if one.contest == offer.score.contest and one.checkpoint]
+        if lost and offer.score.model == "final":
+            offer = Offer(lost[0], None, lost[0])
         best = offer.score
         holder = self._rounds.members.get(best.learner_id)
         has_failed = holder is None or holder.connection is Connection.ABSENT
@@ -135,17 +203,22 @@ class ScoreReports:
 
     def awaited(self, now: float) -> list[int]:
         """Return the learners that are still evaluating the final model."""
-        return sorted(learner_id for learner_id, deadline in self._deadlines.items() if now < deadline)
+        expected = {learner_id for learner_id, deadline in self._deadlines.items() if now < deadline}
+        return sorted(expected - self._away if self._away and not self._lacks_result() else expected)
 
     def wait_notes(self, now: float) -> list[str]:
         """Describe the wait for those learners."""
         if self._rounds.phase is not RunPhase.FINISHED:  # One that has stopped early may be uploading its best model.
             return []
-        return [
-            f"The summary waits for learner {learner_id} to evaluate the final model, for as long as the evaluation "
-            "makes progress. To skip it, stop the syncer with Ctrl-C."
-            for learner_id in self.awaited(now)[:1]
-        ]
+        notes = []
+        for learner_id in self.awaited(now)[:1]:
+            action = "evaluate the final model, for as long as the evaluation makes progress"
+            if learner_id in self._away:
+                action = f"reconnect with its last score or its best model, for at most {RECONNECT_SECONDS:g} s"
+            notes.append(
+                f"The summary waits for learner {learner_id} to {action}. To skip it, stop the syncer with Ctrl-C."
+            )
+        return notes
 
     def _record_loss(self, learner_id: int, result: ms.Evaluated) -> None:
         if result.loss is None or result.score is None:
@@ -181,20 +254,22 @@ class ScoreReports:
                 self._tape.record(event, durable=True)
         if just_evaluated:  # An evaluation of other weights for --eval-every goes on.
             self._catalog.end_evaluation(learner_id, just_evaluated)
-        if report.latest and report.latest.model == "final" and not report.loads_best:  # else it may need that model
-            self.forget(learner_id)
+        if report.latest and report.latest.model == "final":
+            self._close(report.metric)
+            if not report.loads_best:  # else it may need the best model
+                self.forget(learner_id)
 
     def _enter_stage(self, learner_id: int, report: ms.ScriptEvaluated) -> str:
         """Return the stage in which the scores of a report are compared, and warn of other data."""
-        scores = self._catalog.scores
         if self._rounds.phase is RunPhase.FINISHED:  # A latecomer must not change which model is the result.
             report = replace(report, first_syncer=0)
-        stage = scores.stage_after(report, self._rounds.incarnation, num_learners=len(self._hosts))
-        if stage != scores.stages.get(report.metric):
-            self._tape.record(events.Stage(metric=report.metric, stage=stage))
+        stage = self._catalog.scores.stage_after(report, self._rounds.incarnation, num_learners=len(self._hosts))
+        if report.loads_best:
+            self._selecting[learner_id] = report.metric
+            stage = structs.replace(stage, is_open=stage.is_open or self._rounds.phase is RunPhase.TRAINING)
+        self._set_stage(report.metric, stage)
         if report.knows_data and report.stage != stage.name and learner_id not in self._stages:
-            scores = scores.with_warning(_OTHER_DATA)
+            self._catalog.update(self._catalog.scores.with_warning(_OTHER_DATA))
             self._tape.warn(_OTHER_DATA, [learner_id])
             self._links.send([learner_id], ms.Notice(text=_OTHER_DATA))
-        self._catalog.update(scores.with_stage(report.metric, stage))
         return report.stage if report.stage in stage.others else stage.name

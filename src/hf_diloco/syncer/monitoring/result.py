@@ -5,7 +5,13 @@ from pathlib import Path
 
 from hf_diloco.storage.status_file import BetterModel, KeptModel, Status
 from hf_diloco.syncer.monitoring.formatting import count, loss, shorter, step_at
-from hf_diloco.syncer.status.scores import best_model_lines, export_advice, lost_score_lines, selected_score
+from hf_diloco.syncer.status.scores import (
+    best_model_lines,
+    export_advice,
+    lost_score_lines,
+    selected_score,
+    undecided_rival,
+)
 
 _MAX_LEARNERS = 8
 
@@ -40,7 +46,8 @@ def better_model_lines(status: Status, run_dir: Path) -> list[str]:
 def selection_lines(status: Status, model_dir: Path | None) -> list[str]:
     """Name the model that the script has selected, and tell it apart from the one that the syncer has saved."""
     lines = best_model_lines(status, shorter(model_dir.parent.resolve()) if model_dir else None)
-    if lines and model_dir and status.script_results.selected[0].model != "final" and not selected_score(status):
+    is_explained = selected_score(status) or undecided_rival(status)
+    if lines and model_dir and status.script_results.selected[0].model != "final" and not is_explained:
         lines.append(f"{shorter(model_dir)} holds the last model, not the one that the script selected.")
     if model_dir and not lines:
         lines = _lowest_loss_lines(status, other_lowest_losses(status), shorter(model_dir.parent.resolve()))

@@ -44,13 +44,19 @@ def last_evaluation_line(status: Status) -> str:
     return f"Last evaluation by the script{remark}: {describe_score(latest)}"
 
 
-def _selecting_stage(status: Status) -> str | None:
-    """Return the stage whose best model is the result of a finished run, because the script ends with it."""
+def _selecting_stage(status: Status, *, is_open: bool = False) -> str | None:
+    """Return the stage whose best model is the result of a finished run, once it has the scripts' last scores."""
     results = status.script_results
     stage = max(results.stages.values(), key=lambda one: (one.incarnation, one.loads_best), default=None)
-    if status.state != "finished" or stage is None or not stage.loads_best:
+    if status.state != "finished" or stage is None or not stage.loads_best or stage.is_open != is_open:
         return None
     return stage.deciding_name(results.recent)
+
+
+def undecided_rival(status: Status) -> ScriptScore | None:
+    """Return the best earlier score of a finished run that lacks the score of its final model."""
+    name = _selecting_stage(status, is_open=True)
+    return next((one for one in status.script_results.selected if one.stage == name), None)
 
 
 def selected_score(status: Status) -> ScriptScore | None:

@@ -9,7 +9,13 @@ from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.storage.resume_command import RunCommands
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.status.findings import has_failed, left_out_lines, unread_partitions, was_long_absent
-from hf_diloco.syncer.status.scores import has_stopped_improving, saved_by_script, selected_score
+from hf_diloco.syncer.status.scores import (
+    describe_score,
+    has_stopped_improving,
+    saved_by_script,
+    selected_score,
+    undecided_rival,
+)
 
 # Losses below this share of the planned tokens do not explain a shortfall.
 _TOLERATED_LOSS = 0.01
@@ -77,8 +83,8 @@ def is_incomplete(status: Status) -> bool:
     # A script that stops early has chosen to leave out the rest.
     lacks_training = (_was_cut_short(status) or bool(left_out_lines(status))) and not status.stopped_early
     has_missed_examples = status.overlap is not None and status.overlap.has_missed_examples
-    has_wrong_weights = bool(status.outdated_tensors or status.missing_best) or _is_unrepaired(status)
-    return lacks_training or has_missed_examples or has_wrong_weights
+    has_wrong_weights = status.outdated_tensors or status.missing_best or undecided_rival(status)
+    return lacks_training or has_missed_examples or bool(has_wrong_weights) or _is_unrepaired(status)
 
 
 def _is_unrepaired(status: Status) -> bool:
@@ -97,6 +103,11 @@ def wrong_model_lines(status: Status, commands: RunCommands) -> list[str]:
         lines.append(
             f"{commands.run_dir / 'model'} lacks the exact weights of the best model. {saved_by_script(best)} Use that "
             f"checkpoint. To upload it from there, {instruction}."
+        )
+    if rival := undecided_rival(status):
+        lines.append(
+            f"{commands.run_dir / 'model'} holds the final model, whose score has not arrived. It may be worse than "
+            f"the best evaluated one: {describe_score(rival)}. To evaluate it and keep the better one, {instruction}."
         )
     if _is_unrepaired(status):
         percent = math.ceil(100 * status.num_repair_steps / status.outer_step)

@@ -10,7 +10,7 @@ import math
 import os
 import shutil
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any, cast
@@ -36,6 +36,7 @@ logger = logging.getLogger(__name__)
 
 _SCORE = "best_score"
 _SHARDING = "sharding"
+_MAX_UPLOADS = 3  # over connections that keep breaking
 
 
 def keeps_best(args: TrainingArguments) -> bool:
@@ -94,19 +95,23 @@ class BestCheckpoint:
         if is_lost or is_outdone:
             self.restore(member, stage)
 
-    def upload(self, member: Membership, *, is_loaded: bool) -> None:
+    def give_way_to(self, final: Score) -> None:
+        """Keep Trainer from loading the checkpoint if the final model, which has none, is better."""
+        if final.value is not None and (self.score is None or _cost(final) < _cost(self.score)):
+            self._forget()
+            self.score, self._trainer.state.best_metric = final, final.value
+
+    def upload(self, member: Membership, *, is_loaded: bool, ends_selection: bool) -> None:
         """Send the model to the syncer, if it ``is_loaded`` from the best checkpoint of the run and is wanted."""
         reports = member.learner.reports if isinstance(member.learner, Leader) else None
-        is_earlier = is_loaded and self.score is not None and self.score.model != "final"
-        wanted = reports.offer_best(self.score if is_earlier else None, member.shutdown.interrupted) if reports else ()
-        if not (wanted := member.data.gather(wanted)[0]):
-            return
-        logger.info("%s uploads the best model of the run", member)
-        sizes = {name: 4 * math.prod(stored.shape) for name, stored in member.parameters.run_tensors().items()}
-        for names in split_into_parts(sizes.keys() & wanted, sizes):
-            values = member.parameters.read_whole(names)
-            is_stored = reports is not None and reports.upload_best(values, member.shutdown.interrupted)
-            if not member.data.gather(is_stored)[0]:
+        score = self.score if is_loaded and self.score is not None and self.score.model != "final" else None
+        interrupted = member.shutdown.interrupted
+        for _ in range(_MAX_UPLOADS):
+            wanted = reports.offer_best(score, interrupted, ends_selection=ends_selection) if reports else ()
+            if not (wanted := member.data.gather(wanted)[0]):
+                return
+            logger.info("%s uploads the best model of the run", member)
+            if _send(member, wanted, interrupted) is not None:
                 return
 
     def to_download(self, member: Membership) -> BestModel | None:
@@ -254,6 +259,18 @@ class BestCheckpoint:
         if of_other_stages and not any(Path(score.checkpoint) in own for score in candidates):
             _keep_earlier_stage(*max(of_other_stages, key=lambda found: found[0].global_step))
         return min(candidates, key=lambda score: (_cost(score), score.global_step), default=None)
+
+
+def _send(member: Membership, wanted: Collection[str], interrupted: Callable[[], bool]) -> bool | None:
+    """Send the model's tensors. Return whether the syncer has stored them, or None if it has stopped answering."""
+    reports = member.learner.reports if isinstance(member.learner, Leader) else None
+    sizes = {name: 4 * math.prod(stored.shape) for name, stored in member.parameters.run_tensors().items()}
+    for names in split_into_parts(sizes.keys() & wanted, sizes):
+        values = member.parameters.read_whole(names)
+        is_stored: bool | None = member.data.gather(reports and reports.upload_best(values, interrupted))[0]
+        if not is_stored:
+            return is_stored
+    return True
 
 
 def _checkpoints_in(directory: Path) -> list[Path]:
