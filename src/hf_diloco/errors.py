@@ -86,6 +86,12 @@ class RunLostError(LearnerRefusedError):
     exit_code = 78
 
 
+class RunDivergedError(LearnerRefusedError):
+    """The syncer has stopped the run, because its training diverges. A restart would diverge again."""
+
+    exit_code = 78
+
+
 class OtherRankError(DiLoCoError):
     """This rank cannot continue because another rank of its learner has failed."""
 

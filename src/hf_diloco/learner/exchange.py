@@ -25,7 +25,14 @@ from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.memory import BufferRecycler
 from hf_diloco.core.packing import pack_tensors
 from hf_diloco.data.leases.cursor import DataCursor, SavedRecords
-from hf_diloco.errors import DiLoCoError, LearnerEvictedError, LearnerRefusedError, MessageError, RunLostError
+from hf_diloco.errors import (
+    DiLoCoError,
+    LearnerEvictedError,
+    LearnerRefusedError,
+    MessageError,
+    RunDivergedError,
+    RunLostError,
+)
 from hf_diloco.learner.data.client import DataClient
 from hf_diloco.learner.mask_check import MaskCheck
 from hf_diloco.learner.model.snapshots import Snapshot
@@ -424,6 +431,7 @@ class Exchange:
         elif isinstance(message, ms.Refused):
             kind = LearnerEvictedError if message.is_evicted else LearnerRefusedError
             kind = RunLostError if message.is_run_lost else kind
+            kind = RunDivergedError if message.has_diverged else kind
             refusal = kind(f"The syncer rejected learner {self._learner_id}: {message.reason}")
             refusal.is_final = message.is_final
             self._fail(refusal)

@@ -121,6 +121,28 @@ class LastingSpike(Struct, kw_only=True):
     repeats_rollback: bool = False
 
 
+class Divergence(Struct, kw_only=True):
+    """Why a run was stopped, if its learners kept losing their work.
+
+    Attributes:
+        num_resets: The resets since the run last made progress.
+        first_step: The global step of the first of them.
+        reason: What was wrong with the last update.
+        sound_step: The step by which commands name the last checkpoint from before that, if one is left.
+    """
+
+    num_resets: int
+    first_step: int
+    reason: str
+    sound_step: int | None = None
+
+    def __str__(self) -> str:
+        return (
+            f"The training diverges, so the run is stopped. Its learners were reset {self.num_resets:,} times without "
+            f"progress, the last one because {self.reason}."
+        )
+
+
 class WaitStatus(Struct, kw_only=True):
     """One thing that the run waits for. ``max_seconds`` is the time until its deadline, if it has one."""
 
@@ -265,6 +287,7 @@ class Status(Struct, kw_only=True):
     loss_spikes: Annotated[int, _help("Spikes of the training loss since the syncer started.")] = 0
     lasting_spike: LastingSpike | None = None
     later_spike: LastingSpike | None = None  # If several spikes have not passed, this is the newest.
+    divergence: Divergence | None = None
     stopped_early: Annotated[bool, _help("Whether the script of a learner has ended its training early.")] = False
     # These describe the first few batches that were skipped as bad data.
     skipped_batches: list[str] = field(default_factory=list)

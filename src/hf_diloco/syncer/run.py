@@ -57,6 +57,7 @@ from hf_diloco.syncer.learners.evaluation import EvaluationSchedule
 from hf_diloco.syncer.learners.evictions import Evictions, eviction_notice
 from hf_diloco.syncer.learners.progress import SharedProgress
 from hf_diloco.syncer.learners.score_reports import ScoreReports
+from hf_diloco.syncer.merge.divergence import DivergenceWatch
 from hf_diloco.syncer.merge.unrepaired import warn_if_unrepaired
 from hf_diloco.syncer.merge.updates import Updates
 from hf_diloco.syncer.pump import EventPump
@@ -168,6 +169,7 @@ class RunCoordinator:
         if saved is not None and resumption.history.final:
             self.rounds.restore_final_step(saved.facts.global_step)
         self.view = RoundsView(self.rounds)
+        self.divergence = DivergenceWatch(self.view, run_directory)
         self._had_stopped_early = saved is not None and resumption.history.final and saved.facts.has_stopped_early
         self.best_upload = BestUpload(self.catalog, self.initial_model, run_spec.layout, links, run_directory)
         self.score_reports = ScoreReports(self.catalog, self.view, tape, links, run_directory.path)
@@ -268,6 +270,9 @@ class RunCoordinator:
 
     def join(self, learner_id: int, hello: ms.Hello, admission: Admission) -> None:
         """Add a learner to the run after it has passed the compatibility checks."""
+        if self.divergence.refusal is not None:
+            self._links.send([learner_id], self.divergence.refusal)
+            return
         self.evictions.read()
         if learner_id in self.evictions.reasons:
             self._refuse_evicted(learner_id)
@@ -496,6 +501,7 @@ class RunCoordinator:
             update, verdict = self._updates.classify(arrived, self.rounds.verdict, dataset)
             self._auxiliary.record_update(arrived, is_rejected=verdict is not None)
             if verdict is not None:
+                self.divergence.record_verdict(arrived.learner_id, arrived.update, verdict)
                 self.data.rejected(arrived.learner_id)
                 self._count_work(arrived.learner_id)
                 if not verdict.resets and self._updates.detector.is_on_probation(arrived.learner_id):
@@ -507,6 +513,15 @@ class RunCoordinator:
             with contextlib.suppress(OSError):  # on a full disk, the eviction lasts until the syncer restarts
                 self.evictions.add(arrived.learner_id, verdict.reason)
             self._evict(arrived.learner_id)
+        if self.divergence.refusal is not None:
+            self._refuse_all(self.divergence.refusal)
+
+    def _refuse_all(self, refusal: ms.Refused) -> None:
+        if learner_ids := [member.learner_id for member in self.view.members.connected()]:
+            self._tape.warn(refusal.reason, learner_ids)
+            self._links.send(learner_ids, refusal)
+        for learner_id in learner_ids:
+            self.disconnect(learner_id, "the training diverges")
 
     def _count_tokens(self, learner_id: int, progress: ms.Progress) -> None:
         account = self.ledger.account(learner_id)
@@ -596,6 +611,7 @@ class RunCoordinator:
     def _on_committed(self, merges: Iterable[events.Round]) -> None:
         for merge in merges:
             self.data.record_merge(merge)
+            self.divergence.record_merge(merge)
             self.ledger.formats.add(merge)
             self.ledger.damping.add(merge)
             self._count_work()

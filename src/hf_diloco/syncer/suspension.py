@@ -34,7 +34,9 @@ class Suspension:
         return now >= self._deadline
 
     def poll(self, run: RunCoordinator | None, tape: Tape, now: float) -> bool:
-        """Pass a new request on to the learners, and return whether the syncer should stop now."""
+        """Pass a new request on to the learners, and return whether the syncer should stop now, for any reason."""
+        if run is not None and run.divergence.refusal is not None:
+            return True
         self._read(now)
         if self._seconds is None:
             return False

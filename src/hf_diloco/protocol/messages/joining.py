@@ -137,6 +137,7 @@ class Refused(Message):
     is_evicted: bool = False
     is_run_lost: bool = False  # The learner may hold the only current model.
     is_final: bool = False  # The same command would be rejected again.
+    has_diverged: bool = False  # The run is stopped, because its learners keep losing their work.
 
 
 class Start(Message):

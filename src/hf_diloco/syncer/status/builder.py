@@ -177,6 +177,7 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     status.stopped_early = run.has_stopped_early
     _describe_incidents(status, run)
     run.health.describe(status)
+    run.divergence.describe(status)
     describe_catalog(status, run.catalog)
     status.missing_best = missing_best(status)
     run.wait_report.describe(status, now)

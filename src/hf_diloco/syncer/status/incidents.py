@@ -3,13 +3,13 @@
 from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.storage.resume_command import RunCommands
-from hf_diloco.storage.status_file import LastingSpike, Status
+from hf_diloco.storage.status_file import Divergence, LastingSpike, Status
 
 _MAX_LISTED = 8
 
 
 def incident_lines(status: Status, commands: RunCommands) -> list[str]:
-    """Describe bad batches, faulty and hung learners, restores and spikes of the loss that have not passed."""
+    """Describe bad batches, faulty and hung learners, restores, lasting spikes of the loss and a divergence."""
     lines = [f"Skipped {batch}" for batch in status.skipped_batches]
     if lines:
         lines.append(f"All bad data is listed in {commands.run_dir / 'quarantine.jsonl'}")
@@ -18,6 +18,8 @@ def incident_lines(status: Status, commands: RunCommands) -> list[str]:
         lines += _spike_lines(status.lasting_spike, "the spike", commands, status.step_scale)
     if status.later_spike:
         lines += _spike_lines(status.later_spike, "this later spike", commands, status.step_scale)
+    if status.divergence:
+        lines += [str(status.divergence), _divergence_remedy(status.divergence, commands)]
     lines += status.script_results.warnings
     # Errors and reasons come from other machines, and must not control the terminal.
     return ["".join(letter if letter.isprintable() else " " for letter in line) for line in lines]
@@ -29,7 +31,7 @@ def _fault_lines(status: Status, commands: RunCommands) -> list[str]:
         for learner_id, reason in status.evictions
     ]
     for row in status.learners:
-        if row.resets and not row.evicted:
+        if row.resets and not (row.evicted or status.divergence):
             times = "once" if row.resets == 1 else f"{row.resets:,} times"
             lines.append(f"Learner {row.learner_id} was reset {times}, because of bad data or a fault of its own.")
         if row.hung or row.tokens_lost_by_reason.get(DiscardReason.HUNG.value):
@@ -39,6 +41,15 @@ def _fault_lines(status: Status, commands: RunCommands) -> list[str]:
             f"The status lists {len(lines) - _MAX_LISTED:,} more that hung, or were evicted or reset."
         ]
     return lines
+
+
+def _divergence_remedy(divergence: Divergence, commands: RunCommands) -> str:
+    advice = "Lower the learning rate, for example with --lr-scale 0.25, and check the data for NaN."
+    if divergence.sound_step is None:
+        return f"{advice} No checkpoint from before the divergence is left, so start a new run if the model is damaged."
+    step = divergence.sound_step
+    instruction = commands.instruction(commands.roll_back(step))
+    return f"{advice} The last sound checkpoint is that of step {step:,}. With that option, {instruction}."
 
 
 def _restore_lines(status: Status) -> list[str]:

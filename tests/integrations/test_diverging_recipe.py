@@ -1,0 +1,30 @@
+"""A recipe that diverges stops its run, which can then continue at a lower rate."""
+
+import pytest
+from support.children import DEADLINE_SECONDS
+
+from hf_diloco.errors import RunDivergedError
+from hf_diloco.storage.resume_command import RunCommands
+from hf_diloco.syncer.status.incidents import incident_lines
+
+pytestmark = pytest.mark.fast
+
+RECIPE = {"max_steps": 12, "optim": "sgd", "max_grad_norm": 0, "learning_rate": 1e30, "lr_scheduler_type": "constant"}
+
+
+def test_run_stops_with_a_remedy_that_works(run):
+    first = run()
+    first.thread.start()
+    with pytest.raises(RunDivergedError, match=r"training diverges.*--lr-scale"):
+        first.trainer(0, **RECIPE).train()
+    first.thread.join(DEADLINE_SECONDS)
+    status = first.directory.load_status()
+    assert (status.state, status.divergence.sound_step) == ("stopped", 0)
+    *_, remedy = incident_lines(status, RunCommands(first.directory.path, status.address))
+    assert "--lr-scale" in remedy
+    assert "--rollback-to 0" in remedy
+
+    second = run(go_back_to=0, lr_scale=1e-32)
+    second.train(second.trainer(0, **RECIPE))
+    status = second.directory.load_status()
+    assert (status.state, status.recipe_step, status.divergence) == ("finished", 12, None)
