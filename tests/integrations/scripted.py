@@ -36,6 +36,7 @@ class ScriptedLearner:
     versions = ()  # no merge ever arrives
     published = contextlib.nullcontext
     data_plan = None  # a run without data distribution
+    own_step = None
     run_steps = None  # the run's length; None uses the learner's
 
     def __init__(self, parameters, plugin, script, *, link, ranks):
@@ -57,6 +58,10 @@ class ScriptedLearner:
         self.position = Position(self, lambda: self.schedule)
         self.position.unit = self.unit
         self.instances.append(self)
+
+    @property
+    def counted_step(self):
+        return self.global_step
 
     def join(self, *, interrupted):
         self.calls.append("join")

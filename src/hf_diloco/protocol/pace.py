@@ -106,16 +106,26 @@ class Clock:
     global_step: int = 0
     total_steps: int = 0
     steps_set_back: int = 0
+    own_step: int | None = None  # A site counts its own steps too, and no merge advances those. See `SiteSteps`.
+
+    @property
+    def counted_step(self) -> int:
+        """The step that decides the learner's schedule and its last step."""
+        return self.global_step if self.own_step is None else self.own_step
 
     def step(self) -> None:
         """Count one inner step, without exceeding ``total_steps``."""
         self.global_step = min(self.global_step + 1, self.total_steps)
+        if self.own_step is not None:
+            self.own_step += 1
 
     def follow(self, schedule: Schedule) -> None:
         """Move the global step to that of the run, after the learner has paused or trained apart from it."""
         num_steps = max(int(schedule.steps_set_back) - self.steps_set_back, 0)
         self.steps_set_back += num_steps
         self.global_step -= num_steps
+        if self.own_step is not None:
+            self.own_step = max(self.own_step - num_steps, 0)
         self.advance_to(int(schedule.min_global_step))
 
     def advance_to(self, outer_step: int) -> None:

@@ -23,6 +23,7 @@ from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.messages import RoundId, Version, WeightsId
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import Schedule, TrainingSpec
+from hf_diloco.protocol.sites import SiteSteps
 from hf_diloco.protocol.traits import Trait
 from hf_diloco.storage.catalog.scores import CurrentStage, ScriptScore, periodic_score
 from hf_diloco.storage.migrations.events import migrate_event
@@ -80,6 +81,8 @@ class Join(Event, kw_only=True, tag="join"):
     saved_tokens: dict[str, int] = field(default_factory=dict)  # the total in its checkpoint, by the saving process
     roundings: tuple[ms.Rounding | None, ...] = ()  # see `messages.Hello`
     predecessor: int | None = None  # see `Members.predecessor_of`
+    site: SiteSteps | None = None
+    own_step: int | None = None  # see `messages.Welcome`
 
     @property
     def continues_checkpoint(self) -> bool:

@@ -25,6 +25,7 @@ from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import NO_RATE_LIMIT
 from hf_diloco.protocol.shard_messages import FragmentInfo
 from hf_diloco.protocol.shards import owner_of
+from hf_diloco.protocol.sites import SiteSteps
 from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.protocol.syncer.faults.loss_spikes import RecentLosses
 from hf_diloco.storage import events
@@ -471,6 +472,7 @@ class History:
     finished: bool = False  # the run ended and the syncer shut down cleanly
     replaced_learners: set[int] = field(default_factory=set)  # see Facts
     processes: dict[int, str] = field(default_factory=dict)  # each learner's latest incarnation
+    sites: dict[int, SiteSteps] = field(default_factory=dict)  # as of each site's latest join
     merges: list[events.Round] = field(default_factory=list)  # excluding those that a recovery lost
     num_restarts: int = 0  # of the syncer, after it died
     is_running: bool = False  # the last syncer did not shut down
@@ -501,6 +503,8 @@ class History:
                     if event.predecessor is not None:
                         self.replaced_learners.add(event.predecessor)
                     self.processes[event.learner_id] = event.incarnation
+                    if event.site is not None:
+                        self.sites[event.learner_id] = event.site
                     if event.saved_tokens:
                         self.resumed_joins.append(event)
                 case events.Leave(for_good=True):

@@ -171,6 +171,7 @@ class LearnerStatus(Struct, kw_only=True):
     restarts: Annotated[int, _help("Restarts of the learner.")] = 0
     has_missed_steps: bool = False  # The run went on between the end of one of its processes and the next.
     missed_steps: int = 0  # It went on for this many global steps.
+    own_steps: tuple[int, int] | None = None  # A site with undistributed data has completed the first of the second.
     updates_late: Annotated[int, _help("Updates that missed their merge and were sent again.")] = 0
     updates_refused: Annotated[int, _help("Updates rejected as invalid or faulty.")] = 0
     resets: Annotated[int, _help("Resets to the global parameters because of a fault.")] = 0

@@ -18,6 +18,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.link_meter import stamped
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
+from hf_diloco.protocol.sites import SiteSteps, is_site
 from hf_diloco.protocol.syncer.damping.control import MergeMeasures
 from hf_diloco.protocol.syncer.ending.stages import MERGING, RunPhase, SaveFinal
 from hf_diloco.protocol.syncer.membership.member_states import LINKED, Connection
@@ -287,6 +288,9 @@ class RunCoordinator:
             logger.info("[syncer] Learner %d brings unmerged steps from its checkpoint.", learner_id)
         if (account.has_ended or not hello.global_step) and self.view.phase is RunPhase.TRAINING:
             account.skip_to(self.outer_step, self.run_spec.config.sync_every)
+        is_extended = self.view.phase is RunPhase.TRAINING and self.run_spec.extend(learner_id, hello)
+        site = self._plan_site(learner_id, hello)
+        own_step = max(min(account.own_step, self.outer_step), 0) if site else None
         tokens_lost = account.begin(hello)
         if self.view.phase is RunPhase.FINISHED:  # it only fetches the final parameters
             self.ledger.end()
@@ -302,16 +306,18 @@ class RunCoordinator:
                 held=hello.arrivals,
                 roundings=hello.roundings if any(hello.roundings) else (),
                 saved_tokens={decision.saved.incarnation: decision.saved.trained.tokens} if decision.saved else {},
+                site=site,
+                own_step=own_step,
             )
         )
         is_own = self.ancestry.knows(hello.run_key)
         plan = self.data.join(learner_id, hello, has_started=self.view.started, is_own=is_own)
-        to_welcome = [learner_id]
+        others = []  # These must hear of a new length.
         self._preemptions.pop(learner_id, None)
         self.evaluations.forget(learner_id)
-        if self.view.phase is RunPhase.TRAINING and self.run_spec.extend(learner_id, hello):
+        if is_extended:
             logger.info("[syncer · step %d] Extended the run to %d steps.", self.step, hello.total_steps)
-            to_welcome += [one.learner_id for one in self.view.members.connected() if one.learner_id != learner_id]
+            others = [one.learner_id for one in self.view.members.connected() if one.learner_id != learner_id]
         self._auxiliary.join(learner_id, hello)
         self.score_reports.join(learner_id, hello)
         run_key = self._run_key
@@ -321,7 +327,9 @@ class RunCoordinator:
         digest = digest_to_check(self.run_spec.hello.constants_digest)
         welcome = replace(welcome, digest_to_check=digest, shares_auxiliary=not digest)
         welcome = replace(welcome, unfrozen_names=self.shared_progress.unfrozen_names)
-        self._links.send(to_welcome, stamped(welcome, 0, time.monotonic()))
+        self._links.send([learner_id], stamped(replace(welcome, own_step=own_step), 0, time.monotonic()))
+        if others:
+            self._links.send(others, stamped(welcome, 0, time.monotonic()))
         if decision.accounted or decision.warning:
             self._links.send([learner_id], ms.CheckpointAhead(accounted=decision.accounted))
         if decision.warning:
@@ -330,6 +338,15 @@ class RunCoordinator:
         self.shared_progress.join(learner_id, hello, admission, run_key)
         self._shards.open_session(learner_id)
         self._handle(learner_id, self.shared_progress.on_run_clock(learner_id, hello))
+
+    def _plan_site(self, learner_id: int, hello: ms.Hello) -> SiteSteps | None:
+        spec = self.run_spec
+        if self.view.phase is not RunPhase.TRAINING or not is_site(hello, spec.length, spec.config):
+            return None
+        continues = bool(hello.resumed_at) or self.view.members.predecessor_of(learner_id) is not None
+        num_steps, first_step = min(hello.total_steps or 0, spec.last_step), spec.hello.resumed_at
+        outer_step = max(self.outer_step, first_step)
+        return self.ledger.account(learner_id).plan_site(num_steps, outer_step, first_step, continues=continues)
 
     def _has_peers(self, learner_id: int) -> bool:
         """Return whether another learner is connected, or whether several have ever shared a merge."""

@@ -75,7 +75,9 @@ def max_steps(member: Membership, state: TrainerState, num_to_skip: int, *, is_l
     learner = member.learner
     if member.position.has_fixed_steps:
         repeats_steps = learner.schedule.steps_set_back and not is_last
-        return state.global_step + learner.total_steps - learner.global_step if repeats_steps else state.max_steps
+        return (
+            state.global_step + learner.total_steps - learner.clock.counted_step if repeats_steps else state.max_steps
+        )
     if is_last:  # Callbacks recognize the last step by this.
         return state.global_step
     step, share = state.global_step + num_to_skip, member.position.share_of_steps

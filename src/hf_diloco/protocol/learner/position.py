@@ -35,6 +35,8 @@ class Position:
     def begin(self, welcome: Welcome) -> None:
         """Adopt the length of the run."""
         self._clock.total_steps = welcome.total_steps
+        if self._clock.own_step is None:
+            self._clock.own_step = welcome.own_step
         if welcome.total_tokens:
             self.unit, self.length = Unit.TOKENS, welcome.total_tokens
         elif welcome.recipe_steps:
@@ -75,8 +77,8 @@ class Position:
 
     @property
     def has_step_left(self) -> bool:
-        """Whether the global step is below its limit, which only a run by steps reaches."""
-        return self._clock.global_step < self._clock.total_steps
+        """Whether the learner's step is below its limit, which only a run by steps reaches."""
+        return self._clock.counted_step < self._clock.total_steps
 
     @property
     def expects_end(self) -> bool:
@@ -97,7 +99,7 @@ class Position:
         """The share of the run that all learners have trained."""
         if self.unit.follows_tokens:
             return self._schedule().progress
-        reached = self.latest_num_read if self.is_by_epochs else self._clock.global_step
+        reached = self.latest_num_read if self.is_by_epochs else self._clock.counted_step
         return reached / max(self.length, 1)
 
     @property
@@ -145,7 +147,7 @@ class Position:
             return self._with_phases(step, total) if schedule.stretch < 1 else step
         if self.unit is Unit.TOKENS and total:
             return min(self._with_phases(round(schedule.progress * total), total), total - 1)
-        return round(self._clock.global_step * schedule.stretch)
+        return round(self._clock.counted_step * schedule.stretch)
 
     @property
     def script_step(self) -> int:

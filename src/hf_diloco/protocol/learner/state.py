@@ -138,7 +138,7 @@ class LearnerState:
     @property
     def steps_left(self) -> int:
         """The steps that the run is expected to have left for this learner, and at least one."""
-        num_steps = self.clock.total_steps - self.clock.global_step
+        num_steps = self.clock.total_steps - self.clock.counted_step
         schedule, at_step = self._hello.schedule or (Schedule(), 0)
         if self.welcome is not None and self.welcome.recipe_steps and schedule.progress_per_step:
             share_left = 1 - schedule.after(self.counters.steps - at_step).progress

@@ -116,6 +116,7 @@ class Welcome(Stamped):
     has_peers: bool = False  # Other learners train the model too, so this one's parameters are not the global ones.
     wants_files: bool = False  # The learner should send its tokenizer, which is not the one that the run began with.
     unfrozen_names: tuple[str, ...] = ()  # See `Unfrozen`.
+    own_step: int | None = None  # A site continues its own count from here. See `SiteSteps`.
 
 
 class CheckpointAhead(Message):

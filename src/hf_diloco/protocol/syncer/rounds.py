@@ -20,6 +20,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.length import RunLength, WorkDone
 from hf_diloco.protocol.messages import RoundId, Send, Version
 from hf_diloco.protocol.pace import Pace
+from hf_diloco.protocol.sites import is_site
 from hf_diloco.protocol.syncer.damping.control import MergeMeasures
 from hf_diloco.protocol.syncer.damping.damper import Damper
 from hf_diloco.protocol.syncer.ending.deliveries import Deliveries
@@ -383,6 +384,7 @@ class Rounds:
 
     def _join(self, learner_id: int, hello: ms.Hello, now: float) -> None:
         member = self._roster.admit(learner_id, hello, now)
+        member.is_site = is_site(hello, self.workload.length, self.config)
         if hello.continues_checkpoint:
             self._ending.expects_checkpoints = True
         self._send_suspend([member], now)
@@ -447,6 +449,8 @@ class Rounds:
             member.transition(Event.STEPS)
             self.delivery_times.record_step(member, now)
             member.progressed_at = now
+            if self.deliveries.is_due_after_last_step(member):
+                member.begin_delivery(now)
         if message.finished:
             if member.activity is Activity.ACTIVE and self.deliveries.precedes_final_rounds(member):
                 member.begin_delivery(now)  # so that it delivers while the others still train

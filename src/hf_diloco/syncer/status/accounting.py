@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Goodbye, Hello, Progress
+from hf_diloco.protocol.sites import SiteSteps
 from hf_diloco.protocol.syncer.faults.detection import Verdict
 from hf_diloco.protocol.syncer.membership.member_states import Standing
 from hf_diloco.protocol.syncer.membership.members import RETIRED
@@ -86,6 +87,10 @@ class Account:
     merged_examples: dict[str, float] = field(default_factory=dict)
     dropped_examples: dict[str, int] = field(default_factory=dict)
     num_missed_steps: int = 0  # The run took these while the learner had no process.
+    merged_steps: float = 0.0  # of all its processes, as a mean over the fragments
+    # These are the fields of `SiteSteps`. Other learners have no planned steps.
+    num_planned_steps: int = 0
+    num_skipped_steps: int = 0
     learning_rate: float | None = field(default=None, init=False)
     paused_seconds: float = field(default=0.0, init=False)  # time that the process spent on synchronization
     late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # time and reason of the last late update
@@ -111,9 +116,24 @@ class Account:
 
     def skip_to(self, outer_step: int, num_tolerated: int) -> None:
         """Count the steps that the run has taken since the learner's previous process made its last report."""
-        if self.steps and outer_step > self.global_step + num_tolerated:
+        is_done = 0 < self.num_planned_steps <= self.own_step
+        if self.steps and outer_step > self.global_step + num_tolerated and not is_done:
             self.num_missed_steps += outer_step - self.global_step
+            self.num_skipped_steps += outer_step - self.global_step
             self.global_step = outer_step
+
+    @property
+    def own_step(self) -> int:
+        """How far a site is in its own steps, without those that are not merged."""
+        return self.num_skipped_steps + round(self.merged_steps)
+
+    def plan_site(self, num_steps: int, outer_step: int, first_step: int, *, continues: bool) -> SiteSteps:
+        """Expect a site's steps. One that ``continues`` work of unknown length begins at the run's step."""
+        if not self.num_planned_steps:
+            start = outer_step if continues or self.trained else first_step
+            self.num_skipped_steps = start - round(self.merged_steps)
+        self.num_planned_steps = num_steps
+        return SiteSteps(num_steps, self.num_skipped_steps)
 
     def connect(self, process: str) -> None:
         """Make a process the latest one. The unmerged tokens of any other are lost."""
@@ -168,6 +188,7 @@ class Account:
 
     def merge(self, participant: events.Participant, num_fragments: int) -> None:
         self.num_late_in_a_row = 0
+        self.merged_steps += participant.steps / num_fragments
         process = participant.incarnation
         self.incarnation = self.incarnation or process  # its `Join` may be in a deleted part of the tape
         merged = self.merged[process] = self.merged.get(process, 0.0) + participant.tokens / num_fragments
@@ -279,6 +300,7 @@ class Account:
             restarts=len({*self.trained, self.incarnation}) - 1 - self.num_resumes,
             has_missed_steps=self.num_missed_steps > 0,
             missed_steps=self.num_missed_steps,
+            own_steps=(self.own_step, self.num_planned_steps) if self.num_planned_steps else None,
             updates_late=self.num_late,
             updates_refused=self.num_refused,
             resets=self.num_resets,
@@ -337,6 +359,9 @@ class Ledger:
                 self.account(join.learner_id).count_trained(process, num_tokens)
         for learner_id, incarnation in history.processes.items():
             self.account(learner_id).incarnation = incarnation
+        for learner_id, site in history.sites.items():
+            account = self.account(learner_id)
+            account.num_planned_steps, account.num_skipped_steps = site
 
     def replay(self, event: events.Event) -> None:
         """Count an event of the tape as the syncer did when it recorded the event."""
@@ -351,6 +376,8 @@ class Ledger:
                     num_unrecorded = round(event.tokens_lost - account.tokens_held(last))
                     account.count_trained(last, account.trained.get(last, 0) + num_unrecorded)
                 account.connect(event.incarnation)
+                if event.site is not None:
+                    account.num_planned_steps, account.num_skipped_steps = event.site
             case events.Round():
                 self.add_merge(event.participants)
             case events.Discarded():
@@ -450,6 +477,7 @@ class Ledger:
         for account in self.accounts.values():
             account.merged = {}
             account.merged_examples = {}
+            account.merged_steps = 0.0
         for merge in merges:
             self.add_merge(merge.participants)
             self.damping.add(merge)

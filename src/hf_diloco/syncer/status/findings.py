@@ -1,5 +1,7 @@
 """Says whether a run paid off. The summary and the report both show these lines."""
 
+import math
+
 from hf_diloco.core.quality_warnings import few_merges_warning, large_batch_warning, outdated_tensors_warning
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
@@ -43,8 +45,20 @@ def was_long_absent(row: LearnerStatus, status: Status) -> bool:
 
 
 def has_failed(row: LearnerStatus) -> bool:
-    """Return whether a learner was evicted, or is absent although it had yet to finish."""
+    """Return whether a learner was evicted, or is absent, although it had yet to finish."""
+    if row.own_steps is not None and not _lacks_own_steps(row):
+        return False
     return row.evicted or (row.state == "absent" and not row.finished)
+
+
+def _lacks_own_steps(row: LearnerStatus) -> bool:
+    return row.own_steps is not None and row.own_steps[0] < (1 - LENGTH_TOLERANCE) * row.own_steps[1]
+
+
+def _outrun_sites(status: Status) -> list[LearnerStatus]:
+    """Return the sites that were in the run until its last step, but whose own steps are not all merged."""
+    last_steps = (1 - LENGTH_TOLERANCE) * (status.total_steps or math.inf)
+    return [row for row in status.learners if _lacks_own_steps(row) and (row.global_step or 0) >= last_steps]
 
 
 def _was_displaced(dataset: Coverage, status: Status) -> bool:
@@ -74,6 +88,9 @@ def left_out_lines(status: Status) -> list[str]:
             f"The run left out {status.num_missing_sites:,} of its expected learners, which never joined. Each of the "
             "others has declared its data as its own."
         )
+    for row in _outrun_sites(status):
+        counts = "{:,} of its {:,} steps".format(*row.own_steps or ())
+        lines.append(f"Part of the data of learner {row.learner_id} was left out: the run ended after {counts}.")
     if len(status.coverage) < 2 or _had_enough_partitions(status):
         return lines
     for dataset in sorted(status.coverage, key=lambda one: one.learner_ids):

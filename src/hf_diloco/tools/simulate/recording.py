@@ -94,6 +94,7 @@ class LearnerProcess:
     loaded_digests: dict[int, str] = field(default_factory=dict)  # by fragment; see `events.Loaded`
     resets: deque[int] = field(default_factory=deque)  # the steps at which it reloaded the global parameters
     begins_at: int | None = None  # global step at which it started training
+    own_step: int | None = None  # see `messages.Welcome`
     has_final_parameters: bool = False  # it received the final parameters
     data_plan: DataPlan | None = None  # None if it sampled its own data
 
@@ -231,6 +232,7 @@ class Recording:
             schedules = self._spool.queue(tuple[Schedule, int])
             states = self._spool.queue(events.StateSent)
             process = LearnerProcess(event.learner_id, event.incarnation, operations, data, schedules, states)
+            process.own_step = event.own_step
             self._by_incarnation[process.incarnation] = process
             self.processes.setdefault(process.learner_id, []).append(process)
         # applied just before a disconnect, and never reported

@@ -210,7 +210,7 @@ class Replay:
         learner.requested.clear()  # requests in flight were lost with the previous connection
         welcome = run_spec.welcome(self._recording.incarnation, learner.recorded.begins_at or 0, plan)
         welcome = replace(welcome, syncer_shards=1, probe_bytes=0)  # the replay owns all fragments itself
-        welcome = replace(welcome, shares_auxiliary=True)
+        welcome = replace(welcome, shares_auxiliary=True, own_step=learner.recorded.own_step)
         if self._recording.counts_global_steps:
             welcome = replace(welcome, total_steps=run_spec.last_step, recipe_steps=None)
         self._send(learner, welcome)

@@ -64,6 +64,15 @@ class Deliveries:
         was_stopped_early = member.instruction is Instruction.STOP and self._traffic.upload_seconds(member) > 0
         return was_stopped_early or self._times.has_slow_upload(member) or not self._traffic.is_awaited(member)
 
+    def is_due_after_last_step(self, member: Member) -> bool:
+        """Return whether a site needs a merge while it trains on after the global step has stopped."""
+        if not member.is_site or member.global_step < self._workload.last_step or member.to_merge:
+            return False
+        interval = self._traffic.plan.interval
+        is_merging = any(held.awaits_merge for held in member.fragments)
+        has_interval = member.steps - member.settled_steps >= interval
+        return has_interval and not is_merging and member.can_help and self._traffic.is_awaited(member)
+
     def stop_if_delivered(self, now: float) -> list[Send]:
         """Stop the learners that stand by, if a merge has secured the last tokens of the run."""
         spared = [member for member in self._members.connected() if member.instruction is Instruction.STAND_BY]
@@ -74,6 +83,8 @@ class Deliveries:
     def _leaves_rest_to_others(self, member: Member, now: float) -> bool:
         if not member.can_help:
             return member.instruction is Instruction.STAND_BY
+        if member.is_site:
+            return False
         # It completes the step that it has begun.
         return self._times.steps_left(member, now) < 2
 

@@ -45,7 +45,7 @@ class DeliveryTimes:
 
     def estimate_end(self, member: Member, now: float) -> None:
         """Update ``Member.seconds_left`` after a step, or after the learner's link was measured."""
-        is_needed = member.steps > 0 and self.has_slow_upload(member)
+        is_needed = member.steps > 0 and self.has_slow_upload(member) and not member.is_site
         seconds = self._seconds_left(member, now) if is_needed else math.inf
         if 0 < seconds < math.inf and self._would_end_apart(member, seconds):
             seconds = math.inf  # another merge is worth the delay

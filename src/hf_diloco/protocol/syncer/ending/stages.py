@@ -124,6 +124,7 @@ class Ending:
         # Examples that were read are lost if their learner fails before a merge, and the others must then repeat them.
         is_by_epochs = self._workload.length.unit is Unit.EPOCHS
         awaits_data = is_by_epochs and not are_last and not self._workload.recorded.data.is_complete
+        awaits_data |= bool(finished) and self._awaits_site(finished)
         for member in finished:
             # The end would stop the learners that stand by to repeat an absent learner's work if it does not return.
             share = self._workload.completion(member, counts_absent=are_last)
@@ -133,6 +134,16 @@ class Ending:
                 member.transition(Event.FALLS_SHORT)
                 if share < 1 - LENGTH_TOLERANCE:  # its last steps would age, or wait for a clock that stands still
                     member.begin_delivery(now)
+
+    def _awaits_site(self, finished: Sequence[Member]) -> bool:
+        """Return whether a site has yet to take its own steps. An explicit ``finish_wait_seconds`` limits that wait."""
+        if not self._config.is_automatic("finish_wait_seconds"):
+            return False
+        # A restarted syncer knows nothing about a learner that has not reconnected.
+        may_be_site = any(member.is_site for member in finished)
+        expected = [*self._members.connected(), *(self._members[who] for who in self._members.returning)]
+        unfinished = [member for member in expected if member.can_help and member.activity not in FINISHED]
+        return any(member.is_site or (may_be_site and not member.incarnation) for member in unfinished)
 
     def _give_up_on_replaced(self, now: float) -> None:
         """Stop expecting steps from silent learners whose examples the others have trained."""

@@ -126,6 +126,7 @@ class Member:
     may_damp: bool = False  # whether the run's settings, and its model and optimizer, can gain from damping
     has_scalable_optimizer: bool = False  # see StepSpec
     damping_obstacle: DampingObstacle | None = None  # see Progress
+    is_site: bool = False  # see protocol/sites.py
     num_held: int = 0  # number of fragments of which it holds a version
     tokens: int = 0  # trained in `steps`
     throughput: Throughput = field(default_factory=Throughput)

@@ -93,7 +93,6 @@ class Workload:
     def shares_data(self, member: Member, other: Member) -> bool:
         """Return whether either learner could train on the data of the other."""
         datasets = self.recorded.data.datasets
-        # Nothing is known about data that the learners sample by themselves.
-        if not datasets:
-            return True
+        if not datasets:  # The learners sample their data by themselves.
+            return not (member.is_site or other.is_site)
         return member.learner_id in datasets and datasets[member.learner_id] == datasets.get(other.learner_id)
