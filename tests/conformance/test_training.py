@@ -9,7 +9,7 @@ import pytest
 from observed_script import BATCH_SIZE, PEAK_RATE, TORCH_SCHEDULERS, observed, saved_digest
 from two_ways import intended, under_ddp, under_learners
 
-from hf_diloco.integrations.shared.saving.results import RECORD
+from hf_diloco.learner.result_record import RECORD
 
 pytestmark = [
     pytest.mark.conformance,

@@ -38,6 +38,7 @@ from hf_diloco.learner.possible_end import MergeWait
 from hf_diloco.learner.rank import Evaluator, Rank, never
 from hf_diloco.learner.ranks.agreement import Control, OneRank, Plan, Ranks
 from hf_diloco.learner.reporting_link import ReportingLink
+from hf_diloco.learner.result_record import saving_run
 from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.learner.work_record import WorkRecord
 from hf_diloco.links.base import LearnerLink
@@ -48,6 +49,7 @@ from hf_diloco.protocol.learner.operations import Operation, OperationKind
 from hf_diloco.protocol.learner.state import LearnerState
 from hf_diloco.protocol.message_json import to_wire
 from hf_diloco.storage.base_model.digests import sample_digest
+from hf_diloco.storage.base_model.files import base_names
 from hf_diloco.storage.migrations.file_keys import file_lists, with_key_version
 
 logger = logging.getLogger(__name__)
@@ -119,6 +121,7 @@ class Leader(Rank):
             run_key=script.resumed_from,
             weights_digest=sample_digest(parameters.trainable, parameters.shared_digests()),
             weights_origin=weights_origin(parameters, script),
+            saved_by_run=saving_run(base_names(parameters.model)),
             has_base_files=has_offer(parameters.model),
             saved_work=self._saved.offer(parameters, data) if self._saved else None,
             training=script.training,

@@ -192,14 +192,15 @@ def test_learner_that_leaves_before_the_others_may_save(run, accelerator, script
     assert (tmp_path / "out" / "model.safetensors").exists()
 
 
-def test_weights_that_the_script_has_loaded_are_not_silently_replaced(run, accelerator, peers, tmp_path, capsys):
+def test_weights_that_the_script_has_loaded_are_a_valid_result(run, accelerator, peers, tmp_path):
     train_epoch(script := Script(accelerator(run())))
     best = copy.deepcopy(script.model.state_dict())
     train_epoch(script)
     script.model.load_state_dict(best)
     script.accelerator.end_training()
     save(script, tmp_path / "out")
-    assert_rejected(capsys, lambda: end(script), "before you load or save any weights")
+    end(script)
+    torch.testing.assert_close(load_file(tmp_path / "out" / "model.safetensors"), best, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("choice", ["saved in the loop", "loaded checkpoint"])

@@ -350,6 +350,31 @@ def test_late_learner_does_not_replace_a_longer_average(run, start, scripted, tm
     assert (out / "learner-1").exists() == saves_average, "an identical model is not stored twice"
 
 
+@pytest.mark.parametrize("saves_final_model", [False, True])
+def test_restarted_loop_keeps_the_model_that_it_replaces(run, start, tmp_path, capsys, caplog, saves_final_model):
+    path, run = tmp_path / "best.pt", run()
+    train(crashed := start(run), 4)
+    torch.save(crashed.model.state_dict(), path)
+    best = path.read_bytes()
+    attached.loop_of(crashed.accelerator).leave(permanently=False)
+    detach(crashed)
+
+    train(script := start(run), 2)
+    for _ in range(2):
+        torch.save(script.model.state_dict(), path)
+    (kept,) = tmp_path.glob("_earlier/*/best.pt")
+    assert kept.read_bytes() == best != path.read_bytes()
+    assert str(kept.parent) in caplog.text
+    epochs(script)
+    end = attached.loop_of(script.accelerator).training.after_script
+    if saves_final_model:
+        torch.save(script.model.state_dict(), path)
+        end()
+    else:
+        assert_rejected(capsys, end, f"the earlier one in {kept.parent} may be better")
+    assert list(tmp_path.glob("_earlier/*/*")) == [kept]
+
+
 def test_restarted_loop_cannot_save_an_average_that_lacks_the_missed_steps(run, accelerator, tmp_path):  # noqa: F811
     def start(run, num_epochs):
         own = accelerator(run, length={"num_epochs": num_epochs})

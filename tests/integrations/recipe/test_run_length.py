@@ -15,9 +15,9 @@ from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoCallback, shard_dataset
 from hf_diloco.errors import ConfigError
-from hf_diloco.integrations.shared.saving.results import RECORD
 from hf_diloco.integrations.trainer.stack import trainer_above
 from hf_diloco.launcher.outcome import RunResult, caveats
+from hf_diloco.learner.result_record import RECORD
 from hf_diloco.protocol.length import Tokens
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.damping.damper import Damper

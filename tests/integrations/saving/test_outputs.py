@@ -18,10 +18,11 @@ from transformers import TrainerCallback
 from hf_diloco import DiLoCoCallback, last_checkpoint
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.shared.saving import results
-from hf_diloco.integrations.shared.saving.results import RECORD, Result, adopt_weights, priority, staged
+from hf_diloco.integrations.shared.saving.results import Result, adopt_weights, staged
 from hf_diloco.integrations.shared.saving.saves import SaveGuard
 from hf_diloco.integrations.shared.shutdown import Shutdown
 from hf_diloco.integrations.trainer.saving.directories import REPLAY_OUTPUTS
+from hf_diloco.learner.result_record import RECORD, priority
 
 pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing`:FutureWarning")]
 

@@ -17,6 +17,7 @@ from transformers import LlamaForCausalLM, LlamaForSequenceClassification, PreTr
 
 from hf_diloco.errors import DiLoCoWarning, LearnerRefusedError
 from hf_diloco.integrations.runner import find_target
+from hf_diloco.integrations.shared.saving.results import Result, staged
 from hf_diloco.learner.description import JoiningScript, has_own_data
 from hf_diloco.processes.own_arguments import expand_arguments
 from hf_diloco.storage.base_model.files import stored_digest
@@ -328,3 +329,25 @@ def test_other_reference_model(run, tmp_path, attribute):
     crash(run, with_reference(0, "first", 0, torch.float32))
     assert_refused(run, with_reference(1, "other", 1, torch.float32), f"files of {attribute}.*load the same")
     finish(run, with_reference(1, "copy", 0, torch.bfloat16))
+
+
+@pytest.mark.parametrize("saved_by", ["this run", "another run", "the user"])
+def test_restarted_script_may_load_a_model_that_the_run_has_saved(run, tmp_path, saved_by):
+    def loading(run, name):
+        return run.trainer(0, model=LlamaForCausalLM.from_pretrained(tmp_path / name))
+
+    make_model(0).save_pretrained(tmp_path / "base")
+    first = run()
+    crash(first, loading(first, "base"))
+    first.end()
+    second = run()
+    run_key = first.lines("training")[0]["run_key"] if saved_by != "another run" else "other/0/6"
+    with staged(tmp_path / "latest", 0, Result(False, 0.0, step=1, run_key=run_key)) as staging:
+        make_model(1).save_pretrained(staging)
+    if saved_by == "the user":
+        weights = tmp_path / "latest" / "model.safetensors"
+        os.utime(weights, (0, weights.stat().st_mtime + 60))
+    if saved_by == "this run":
+        finish(second, loading(second, "latest"))
+    else:
+        assert_refused(second, loading(second, "latest"), "Its checkpoint is")

@@ -65,6 +65,17 @@ class ScriptSaves:
             "or save any weights, or put the loop inside `with DiLoCo(...)`."
         )
 
+    @staticmethod
+    def describe_replaced_result(save: LocalSave | None) -> str | None:
+        """Explain a last save from the middle of the run, by a script that knew nothing of the one that it replaced."""
+        if save is None or save.earlier is None:
+            return None
+        return (
+            f"the script started again without a checkpoint, and has replaced a model in {save.directory}. If it keeps "
+            f"its best model there, the earlier one in {save.earlier} may be better. Evaluate both. The run is "
+            "complete, and RUN_DIR/model has its final model."
+        )
+
     def describe_stale_result(self, num_trained: int, save: LocalSave | None) -> str | None:
         """Explain a save from the middle of the run, if the loop would have saved again at the steps that it lacks."""
         copied_after = self._copied_after if self._has_copied_within_pass else 0

@@ -116,6 +116,7 @@ class AttachedTraining:
         spans_run = scheduled.total_steps is not None and scheduled.total_steps == setup.length.total_steps
         if loaded is None and spans_run and position > MAX_LOCAL_STEPS:  # the script has restored its scheduler itself
             loaded = {"num_updates": position, "global_step": position}
+        self._has_resumed = loaded is not None
         self._missed_training = MissedTraining(model)
         try:
             session = self.session = LoopSession(setup, loaded or {})
@@ -154,6 +155,7 @@ class AttachedTraining:
         self._finished_at = 0  # the script's number of updates when the run ended
         self._num_trained = 0  # updates that this process has contributed to the run
         self._saves = ScriptSaves()
+        self._has_saved_loaded_weights = False
         self._is_last_batch = False  # The latest one was announced as the last of its pass.
         self._has_completed_pass = False  # The loop has read the latest one to its end.
         self._takes_last_steps = False  # after the run, because the script may save at one of them
@@ -411,6 +413,9 @@ class AttachedTraining:
         if not self._reports_save:
             return None
         self._reports_save = False
+        replaced = self._saves.describe_replaced_result(self.outputs.guard.local_save)
+        if replaced and not self._has_resumed:
+            return replaced
         if self._has_stopped_early:
             return self._check_early_saves()
         return None if self._after_run is None else self._check_last_save(self._after_run)
@@ -418,6 +423,7 @@ class AttachedTraining:
     def _check_early_saves(self) -> str | None:
         learner, guard = self.member.learner, self.outputs.guard
         lacks_others = isinstance(learner, Leader) and learner.has_peers and not self.contract.has_loaded
+        lacks_others &= not self._has_saved_loaded_weights
         if lacks_others and (problem := self._saves.describe_local_result(self._num_trained, guard.local_save)):
             return problem
         guard.training_stopped()
@@ -469,6 +475,7 @@ class AttachedTraining:
         """Notice a save that ``LoopOutputs`` does not see, such as one with ``safetensors.torch.save_file``."""
         self._release_step()
         if not is_unguarded():
+            self._has_saved_loaded_weights = self.session.corrections.has_loaded_weights
             self._saves.record_state_dict(
                 self.num_updates,
                 self._num_trained,
@@ -479,6 +486,7 @@ class AttachedTraining:
 
     def _result(self) -> Result:
         self._before_save()
+        self._has_saved_loaded_weights = self.session.corrections.has_loaded_weights  # such as its best ones
         self._saves.record_model_save(is_within_pass=self._is_within_pass)
         return self.member.result()._replace(num_steps=self._num_trained)
 

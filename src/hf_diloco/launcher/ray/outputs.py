@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.shared.saving import results
+from hf_diloco.learner.result_record import RECORD, priority
 
 _CHUNK_BYTES = 16 << 20
 _SKIPPED_DIRECTORY = re.compile(r"checkpoint-\d+|__pycache__")
@@ -42,12 +43,12 @@ class Workspace(NamedTuple):
             directories[:] = [
                 name for name in directories if not _SKIPPED_DIRECTORY.fullmatch(name) and Path(parent, name) != run_dir
             ]
-            for path in (Path(parent, file) for file in files if file != results.RECORD):
+            for path in (Path(parent, file) for file in files if file != RECORD):
                 with contextlib.suppress(FileNotFoundError):  # another job may share the directory
                     info = path.lstat()
                     name = path.relative_to(self.path)
                     if self._is_new(info) and not self._is_duplicate(name):
-                        found.append(Output(name, info.st_size, info.st_mtime_ns, results.priority(path)))
+                        found.append(Output(name, info.st_size, info.st_mtime_ns, priority(path)))
         return found
 
     def read(self, name: Path, offset: int) -> bytes:

@@ -49,6 +49,7 @@ class Hello(Message):
     download_seconds_per_byte: float | None = None  # The learner measured this on its previous connection.
     weights_digest: str = ""  # Learners that loaded the same weights send the same digest. It is empty if unknown.
     weights_origin: WeightsOrigin = "unknown"
+    saved_by_run: str = ""  # A learner of the run with this key has saved the model that it has loaded.
     has_base_files: bool = False  # Its weights may come from safetensors files that the syncer can get itself.
     saved_work: SavedWork | None = None  # It offers the work of its checkpoint until it has global parameters.
     training: TrainingSpec | None = None  # This is `None` if the optimizer is unknown.

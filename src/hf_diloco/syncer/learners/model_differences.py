@@ -72,12 +72,15 @@ def _other_checkpoint(
 ) -> Iterator[Difference]:
     """Yield a difference if a new process has loaded another model, whose weights the run's would replace.
 
+    A model that the run's learners have saved is the run's own.
     Machines store one model under different paths, and new layers are random, so the files have to differ too. If
     they cannot be compared, as with ``cache_dir=`` or a ``.bin`` file, the name of a trained model decides.
     """
     first = run_spec.hello
     if first.resumed_at and first.weights_origin != "replaced":
         return  # The run knows only its training checkpoint, which other machines lack, and not the model before it.
+    if hello.saved_by_run and hello.saved_by_run.partition("/")[0] == run_spec.training_key.partition("/")[0]:
+        return
     own, shared = _loading(hello.traits), _loading(first.traits)
     own_files, shared_files = own.get(WEIGHTS_TRAIT), shared.get(WEIGHTS_TRAIT)
     if hello.weights_digest and hello.weights_digest == first.weights_digest:

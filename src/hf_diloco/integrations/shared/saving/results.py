@@ -2,13 +2,15 @@
 
 Every saved file has a priority (for example, global models rank above local ones), which is recorded in a JSON file in
 its directory. Files are replaced atomically, and are never overwritten by a lower-priority save from the same run.
+
+A restarted script has forgotten its best score and its count of epochs. If its first save replaces a file that the run
+had saved before, that file is therefore kept in ``_earlier/``, unless the new one holds the final model.
 """
 
 import contextlib
 import filecmp
 import logging
 import os
-import re
 import shutil
 import time
 import uuid
@@ -18,16 +20,13 @@ from typing import NamedTuple
 
 import msgspec
 
+from hf_diloco.learner.result_record import RECORD, WEIGHT_KEYS, WEIGHTS, Entry, Priority, key_of, read_record
 from hf_diloco.storage.files import link_or_copy
 from hf_diloco.systems import fcntl
 
 logger = logging.getLogger(__name__)
 
-RECORD = ".hf-diloco-results.json"
-WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors(\.index\.json)?")  # the files of one model
-WEIGHT_KEYS = {"model.safetensors", "adapter_model.safetensors"}  # in the record, where shards share one key
-
-Priority = tuple[int, float]
+EARLIER = "_earlier"  # Trainer does not upload names that start with an underscore.
 
 
 class Result(NamedTuple):
@@ -52,23 +51,15 @@ class Result(NamedTuple):
         return (2, self.num_steps) if self.score is None else (3, -self.score)
 
 
-class _Entry(msgspec.Struct):
-    priority: Priority
-    published_ns: int
-    run_key: str = ""
-
-
-def priority(path: Path) -> Priority:
-    """Return the overwrite priority recorded for a file, or the lowest priority if :func:`publish` did not write it."""
-    entry = _read_record(path.parent).get(_key(path.name))
-    return entry.priority if entry and path.stat().st_mtime_ns <= entry.published_ns else (0, 0)
+def _joined_ns(directory: Path, result: Result) -> float:
+    return _now_ns(directory) - (time.monotonic() - result.joined_at) * 1e9
 
 
 def outranking(directory: Path, result: Result) -> set[str]:
     """Return the names of the files in a shared directory that ``result`` may not overwrite."""
-    record = _read_record(directory)
-    joined_ns = _now_ns(directory) - (time.monotonic() - result.joined_at) * 1e9
-    existing = {_key(path.name) for path in directory.iterdir()}
+    record = read_record(directory)
+    joined_ns = _joined_ns(directory, result)
+    existing = {key_of(path.name) for path in directory.iterdir()}
     return {
         key
         for key, one in record.items()
@@ -111,21 +102,29 @@ def adopt_weights(own: Path, shared: Path, result: Result) -> None:
     """Replace the weight files in a learner's directory with those in the shared one, if they outrank ``result``."""
     with locked(shared):
         keys = outranking(shared, result) & WEIGHT_KEYS
-        names = {path.name for path in shared.iterdir() if _key(path.name) in keys}
+        names = {path.name for path in shared.iterdir() if key_of(path.name) in keys}
         for name in names:
             with replacing(own / name) as temporary:
                 shutil.copy(shared / name, temporary)  # not a link, because Trainer may overwrite its files in place
     for path in own.iterdir():
-        if _key(path.name) in keys and path.name not in names:
+        if key_of(path.name) in keys and path.name not in names:
             path.unlink()
 
 
 @contextlib.contextmanager
-def staged(directory: Path, learner_id: int | str | None, result: Result, *, is_writer: bool = True) -> Iterator[Path]:
+def staged(
+    directory: Path,
+    learner_id: int | str | None,
+    result: Result,
+    *,
+    is_writer: bool = True,
+    on_published: Callable[[list[Path], Path | None], None] = lambda *_: None,
+) -> Iterator[Path]:
     """Yield a temporary directory to save to, and copy its files to the shared ``directory`` on exit.
 
     If another learner has saved a higher-priority model there, the files are moved to ``directory/learner-N`` instead.
     Ranks other than the learner's writer pass ``is_writer=False`` to get a temporary directory of their own.
+    ``on_published`` gets the relative paths of the files, and the directory that keeps their earlier versions, if any.
     """
     staging = directory / (f".learner-{learner_id}" if is_writer else f".{uuid.uuid4().hex}")
     shutil.rmtree(staging, ignore_errors=True)  # left by a process that was killed
@@ -139,14 +138,40 @@ def staged(directory: Path, learner_id: int | str | None, result: Result, *, is_
         if card.is_file() and card.read_bytes() == text:
             card.unlink()
         names = [path.relative_to(staging) for path in staging.rglob("*") if path.is_file()]
+        kept = _keep_earlier(directory, names, result)
         if publish(staging, directory, names, result, copy=link_or_copy):
             own = directory / f"learner-{learner_id}"
             logger.info("%s holds a newer or better model. This learner's model is saved in %s.", directory, own)
             for name in names:
                 (own / name).parent.mkdir(parents=True, exist_ok=True)
                 (staging / name).replace(own / name)
+        on_published(names, kept)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
+
+
+def _keep_earlier(directory: Path, names: list[Path], result: Result) -> Path | None:
+    """Link the files that a local model is about to replace, if the run saved them before this process joined it."""
+    if result.is_global or not result.run_key:
+        return None
+    found: dict[Path, Entry] = {}
+    for parent in {directory / name.parent for name in names if (directory / name.parent).is_dir()}:
+        record, joined_ns = read_record(parent), _joined_ns(parent, result)
+        keys = {key_of(name.name) for name in names if directory / name.parent == parent} & record.keys()
+        for path in (path for path in parent.iterdir() if key_of(path.name) in keys):
+            entry = record[key_of(path.name)]
+            if entry.run_key == result.run_key and entry.published_ns < joined_ns and entry.priority <= result.priority:
+                found[path] = entry
+    if not found:
+        return None
+    (directory / EARLIER).mkdir(exist_ok=True)
+    step = max(entry.priority[1] for entry in found.values())
+    kept = directory / EARLIER / f"step-{step:.0f}-{uuid.uuid4().hex[:6]}"
+    for path in found:
+        target = kept / path.relative_to(directory)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        link_or_copy(path, target)
+    return kept
 
 
 def _publish_files(
@@ -154,9 +179,9 @@ def _publish_files(
 ) -> list[str]:
     target.mkdir(parents=True, exist_ok=True)
     with locked(target):
-        record = _read_record(target)
+        record = read_record(target)
         held = outranking(target, result)
-        accepted = [name for name in names if _key(name) not in held]
+        accepted = [name for name in names if key_of(name) not in held]
         for name in accepted:
             if not _is_copy(source / name, target / name):
                 with replacing(target / name) as temporary:
@@ -165,10 +190,10 @@ def _publish_files(
             for path in target.iterdir():
                 if WEIGHTS.fullmatch(path.name) and path.name not in names:
                     path.unlink(missing_ok=True)
-        record.update(dict.fromkeys(map(_key, accepted), _Entry(result.priority, _now_ns(target), result.run_key)))
+        record.update(dict.fromkeys(map(key_of, accepted), Entry(result.priority, _now_ns(target), result.run_key)))
         with replacing(target / RECORD) as temporary:
             temporary.write_bytes(msgspec.json.encode(record))
-    return [name for name in names if _key(name) in held and not _is_copy(source / name, target / name)]
+    return [name for name in names if key_of(name) in held and not _is_copy(source / name, target / name)]
 
 
 def _is_copy(source: Path, target: Path) -> bool:
@@ -179,17 +204,6 @@ def _is_whole_model(names: list[str]) -> bool:
     """Return whether files are a model that replaces the previous one, rather than single files of the script."""
     has_shards = "model.safetensors.index.json" in names and sum(bool(WEIGHTS.fullmatch(one)) for one in names) > 1
     return has_shards or {"model.safetensors", "config.json"} <= set(names)
-
-
-def _key(name: str) -> str:
-    return "model.safetensors" if WEIGHTS.fullmatch(name) else name
-
-
-def _read_record(directory: Path) -> dict[str, _Entry]:
-    try:
-        return msgspec.json.decode((directory / RECORD).read_bytes(), type=dict[str, _Entry])
-    except FileNotFoundError, msgspec.DecodeError:
-        return {}
 
 
 def _now_ns(directory: Path) -> int:

@@ -7,6 +7,7 @@ instead. Files that the script writes with `open` or `torch.save` have no such p
 
 import functools
 import inspect
+import logging
 import os
 import threading
 import weakref
@@ -24,6 +25,8 @@ from hf_diloco.integrations.shared.saving.missed_training import Weights, check_
 from hf_diloco.integrations.shared.saving.results import Result, staged
 from hf_diloco.processes import lifecycle
 
+logger = logging.getLogger(__name__)
+
 _SAVERS = (PreTrainedModel, PreTrainedTokenizerBase, ImageProcessingMixin, FeatureExtractionMixin, ProcessorMixin)
 
 _guards: weakref.WeakKeyDictionary[SaveGuard, None] = weakref.WeakKeyDictionary()  # in order of creation
@@ -35,6 +38,7 @@ class LocalSave(NamedTuple):
 
     directory: Path
     num_steps: int  # that its process had trained
+    earlier: Path | None = None  # This keeps what the run had saved under the same names before that process joined.
 
 
 def shares_directory() -> bool:
@@ -101,6 +105,8 @@ class SaveGuard:
         self.local_save: LocalSave | None = None
         self.has_stopped_with_global = False
         self._has_stopped = False
+        self._earlier: dict[Path, Path] = {}  # by the path of a file that this process has replaced
+        self._last_paths: list[Path] = []
         for kind in {*_SAVERS, *map(type, self._models)}:
             _override(next(base for base in kind.__mro__ if "save_pretrained" in vars(base)))
         _guards[self] = None
@@ -116,15 +122,25 @@ class SaveGuard:
         with unguarded():  # Trainer and wrapper models make nested save_pretrained calls
             if (self._is_writer or on_all_ranks) and not self._owns(directory):
                 result = self._result()
-                with staged(Path(directory), self._learner_id, result, is_writer=self._is_writer) as staging:
+                record = functools.partial(self._record_paths, Path(directory))
+                with staged(
+                    Path(directory), self._learner_id, result, is_writer=self._is_writer, on_published=record
+                ) as staging:
                     returned = write(str(staging))
                 is_global = result.is_global or self.has_stopped_with_global
-                self.local_save = None if is_global else LocalSave(Path(directory), result.num_steps)
+                earlier = next(filter(None, map(self._earlier.get, self._last_paths)), None)
+                self.local_save = None if is_global else LocalSave(Path(directory), result.num_steps, earlier)
                 self._report_local_save()
                 return returned
             returned = write(directory)
         self._on_saved()
         return returned
+
+    def _record_paths(self, directory: Path, names: list[Path], kept: Path | None) -> None:
+        self._last_paths = [directory.resolve() / name for name in names]
+        if kept is not None:
+            self._earlier |= dict.fromkeys(self._last_paths, kept)
+            logger.warning("The script has replaced an earlier model of the run, which is kept in %s.", kept)
 
     def training_stopped(self) -> None:
         """Record that the learner will not train again, so that its last save and all later ones are final."""

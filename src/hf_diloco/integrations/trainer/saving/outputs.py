@@ -24,11 +24,12 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.integrations.shared.saving.missed_training import MissedTraining
-from hf_diloco.integrations.shared.saving.results import WEIGHT_KEYS, WEIGHTS, Result, publish
+from hf_diloco.integrations.shared.saving.results import Result, publish
 from hf_diloco.integrations.shared.saving.saves import SaveGuard
 from hf_diloco.integrations.trainer.saving.directories import is_assigned
 from hf_diloco.integrations.trainer.saving.hub import HubUpload
 from hf_diloco.integrations.trainer.saving.user_files import back_up, link_user_files, process_started_ns, result_files
+from hf_diloco.learner.result_record import WEIGHT_KEYS, WEIGHTS
 
 
 class Outputs:

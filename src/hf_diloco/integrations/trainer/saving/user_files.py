@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import psutil
 
 from hf_diloco.integrations.shared.position import GONE_BACK
-from hf_diloco.integrations.shared.saving.results import RECORD, locked, priority
+from hf_diloco.integrations.shared.saving.results import locked
 from hf_diloco.integrations.trainer.saving.directories import (
     KEPT_BEST,
     is_assigned,
@@ -26,6 +26,7 @@ from hf_diloco.integrations.trainer.saving.directories import (
     take_hidden,
 )
 from hf_diloco.integrations.trainer.saving.empty_check import requires_empty_directory
+from hf_diloco.learner.result_record import RECORD, priority
 from hf_diloco.links.port.token import is_secret_file
 from hf_diloco.storage.files import link_tree
 
