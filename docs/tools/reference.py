@@ -50,8 +50,9 @@ def _settings() -> Iterator[str]:
     yield (
         "Pass these to `hf-diloco launch` or `hf-diloco syncer`, or use the fields of `SyncerConfig` in Python. With "
         "`launch`, `--expected-learners` and `--data-shards` default to `--num-learners`. A resumed run keeps its "
-        "stored settings. To reset one that can change, pass `auto`, as in `--outer-lr auto` (except for `--mirror` "
-        "and `--total-steps`). If the run's preset has that setting, it returns to the preset's value."
+        "stored settings. To reset one that can change, pass `auto`, as in `--outer-lr auto` (except for `--mirror`, "
+        "`--total-steps` and `--recipe-batch-size`). If the run's preset has that setting, it returns to the preset's "
+        "value."
     )
     yield _table(
         ["Flag and field", "Default", "Can change on resume", "Description"],

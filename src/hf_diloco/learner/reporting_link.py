@@ -3,8 +3,8 @@
 Trainer evaluates for the last time after its learner has received the final model and left the run. That evaluation is
 often the best one, so the connection stays open for it. The learner takes no further part in the protocol meanwhile.
 The connection also stays open for what the last callbacks write into the model, and for a script that ends with the
-run's best model to download or upload it. A learner that stops early and leaves a run that goes on can only upload.
-Such a script repeats its last report and its offer on each new connection, until the syncer has confirmed them.
+run's best model to download or upload it. A learner that stops early, is stopped or is preempted can only upload.
+One that has finished repeats its last report and its offer on each new connection, until the syncer has confirmed them.
 """
 
 import logging
@@ -57,11 +57,25 @@ class ReportingLink:
         self._is_up = False
         self._has_failed = False  # The link does not reconnect.
         self._stays_open = False
+        self._is_preempted = False
         self._drain_seconds = 0.0
 
     @property
     def _has_final_model(self) -> bool:
         return self._release is not None and self._release.is_final
+
+    @property
+    def owes_best(self) -> bool:
+        """Whether the learner has left before the end of the run, and the syncer waits for its best model."""
+        return self._is_preempted and self._stays_open
+
+    def _has_only_best(self) -> bool:
+        """Return whether the script's best checkpoint may be the result of the run, and the syncer may lack it."""
+        own = self._report.best if self._report and self._report.loads_best else None
+        if own is None or own.value is None:
+            return False
+        cost, best = -own.value if own.greater_is_better else own.value, self.best_model
+        return best is None or cost < best.cost or (cost == best.cost and not best.is_exact)
 
     @property
     def lacks_last_score(self) -> bool:
@@ -135,8 +149,9 @@ class ReportingLink:
 
     def _reconnect(self, interrupted: Callable[[], bool]) -> bool:
         """Wait for a connection, and return whether there is one."""
-        if not self._is_up:
-            logger.info("Waiting up to %g s for the syncer, to confirm the last evaluation.", RECONNECT_SECONDS)
+        if self._is_up or self._is_preempted:
+            return self._is_up
+        logger.info("Waiting up to %g s for the syncer, to confirm the last evaluation.", RECONNECT_SECONDS)
         deadline = time.monotonic() + RECONNECT_SECONDS
         while not (self._is_up or self._has_failed or interrupted()) and time.monotonic() < deadline:
             if isinstance(event := self.receive(_POLL_SECONDS), Received):
@@ -186,6 +201,9 @@ class ReportingLink:
             self._stays_open = self.expects_last_evaluation or self.expects_amendment
             message = replace(message, will_evaluate=self.expects_last_evaluation, will_amend=self.expects_amendment)
             message = replace(message, may_skip_evaluation=self.outlives_learner)
+        elif isinstance(message, ms.Goodbye) and message.preempted and self._is_up and self._has_only_best():
+            self._stays_open = self._is_preempted = True
+            message = replace(message, will_evaluate=True)
         elif isinstance(message, ms.Goodbye) and self._release and self._report and self._report.loads_best:
             self._stays_open = message.for_good
             message = replace(message, will_evaluate=message.for_good)

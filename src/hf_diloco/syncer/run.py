@@ -172,7 +172,9 @@ class RunCoordinator:
         self.view = RoundsView(self.rounds)
         self.divergence = DivergenceWatch(self.view, run_directory)
         self._had_stopped_early = saved is not None and resumption.history.final and saved.facts.has_stopped_early
-        self.best_upload = BestUpload(self.catalog, self.initial_model, run_spec.layout, links, run_directory)
+        self.best_upload = BestUpload(
+            self.catalog, self.initial_model, run_spec.layout, links, run_directory, tape, self.writes
+        )
         self.score_reports = ScoreReports(self.catalog, self.view, tape, links, run_directory.path)
         if saved is not None and resumption.history.final and not resumption.history.finished:
             self.score_reports.expect_returns({who: self.ledger.account(who).host for who in self.view.members})
@@ -719,6 +721,7 @@ class RunCoordinator:
 
     def poll_checkpoints(self, now: float) -> None:
         """Check on the background checkpoint and start a new one if due. Raise if the initial checkpoint fails."""
+        self.best_upload.poll()
         self.score_reports.poll()
         try:
             has_completed = self.checkpointer.poll()
@@ -797,6 +800,7 @@ class RunCoordinator:
         if (remote := self.checkpointer.collect()) is None:
             return
         if self.view.phase is RunPhase.SAVING:
+            self.best_upload.verify()
             self.state.reset_to_published()
             for member in self.view.members.connected():
                 self.ledger.account(member.learner_id).record_end(member.standing)

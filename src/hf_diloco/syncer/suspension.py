@@ -67,8 +67,9 @@ class Suspension:
 
 
 def _awaited_learners(run: RunCoordinator, now: float) -> list[int]:
-    """Return the learners that are connected, or have just lost their connection without a goodbye."""
+    """Return the learners that are connected, upload a best model, or have just lost their connection."""
     members = run.view.members
     returning = {who for who in members.may_return(now) if not run.ledger.account(who).has_ended}
     connected = {member.learner_id for member in members.connected()}
-    return sorted((connected | returning) - {run.evaluations.final.staying})
+    uploading = set(run.score_reports.awaited(now)) if run.view.phase is RunPhase.TRAINING else set()
+    return sorted((connected | returning | uploading) - {run.evaluations.final.staying})

@@ -1,11 +1,14 @@
 """A script's evaluations and its best checkpoint reach the user, whatever restarts."""
 
 import copy
+import errno
 import json
 import math
+import os
 import re
 import shlex
 import shutil
+import signal
 import threading
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +16,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from support.children import DEADLINE_SECONDS, wait_until
 from test_outputs import hub  # noqa: F401
 from trainers import adapter, make_data, make_trainer, plugin
@@ -32,6 +35,7 @@ from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.catalog.scores import Scores
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import latest_run, read_history
+from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import read_events
 from hf_diloco.syncer.export.best_parts import read_part
 from hf_diloco.syncer.history.continuation import branched, extended, rolled_back
@@ -305,8 +309,8 @@ def test_learner_names_a_better_model_that_another_one_saves_elsewhere(tmp_path,
     assert ("cannot load the best model of the run: accuracy 0.9" in caplog.text) == warns
 
 
-def member_told_of(best, *, has_finished=True):
-    learner = Mock(Leader, reports=Mock(best_model=best))
+def member_told_of(best, *, has_finished=True, has_peers=False):
+    learner = Mock(Leader, has_peers=has_peers, reports=Mock(best_model=best))
     return Mock(learner=learner, holds_global=has_finished, data=Mock(gather=lambda own: [own]))
 
 
@@ -327,6 +331,12 @@ def test_when_a_script_must_not_continue_without_the_best_model(tmp_path, fields
     trainer = Mock(args=Mock(output_dir=str(tmp_path), greater_is_better=True), state=Mock(best_metric=own_metric))
     found = BestCheckpoint(trainer).to_download(member_told_of(best, has_finished=has_finished))
     assert found == (best if is_needed else None)
+
+
+def test_learner_with_peers_loads_the_best_model_although_it_has_not_saved_that_one(tmp_path):
+    best = BestModel(cost=-0.9, checkpoint="", description="accuracy 0.9", digest="d")
+    trainer = Mock(args=Mock(output_dir=str(tmp_path), greater_is_better=True), state=Mock(best_metric=0.9))
+    assert BestCheckpoint(trainer).to_download(member_told_of(best, has_peers=True)) == best
 
 
 def test_script_fails_until_the_only_holder_of_the_best_model_has_returned(run, monkeypatch, tmp_path):
@@ -429,10 +439,70 @@ def test_upload_is_deleted_when_an_extension_ends_with_a_better_model(run):
     assert not (second.directory.evaluated / "uploaded").exists()
 
 
+def test_upload_waits_for_room(run, monkeypatch):
+    def save_when_told(values, path):
+        if not any("upload of the best model waits" in note for note in run.directory.load_status().wait_notes):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        save_file(values, path)
+
+    run = run()
+    monkeypatch.setattr("hf_diloco.storage.uploaded_model.save_file", save_when_told)
+    run.train(trainer := as_only_reader(selecting(run, [0.9], max_steps=4)))
+    assert not is_incomplete(run.directory.load_status())
+    assert_equal(weights_in(run.directory.model), weights_in(trainer.state.best_model_checkpoint))
+
+
+@pytest.mark.parametrize("cause", ["stop", "signal"])
+def test_best_model_does_not_leave_with_a_learner_that_is_stopped(run, monkeypatch, cause):
+    class Stops(TrainerCallback):
+        def on_step_begin(self, args, state, control, **kwargs):
+            if state.global_step == 4 and cause == "signal":
+                os.kill(os.getpid(), signal.SIGTERM)
+            elif state.global_step == 4:
+                StopRequest(first.directory.path).write(DEADLINE_SECONDS)
+                wait_until(lambda: first.syncer._run.view.members.suspended_until, "the stop")
+
+    first = run()
+    trainer = as_only_reader(selecting(first, [0.9], Stops(), max_steps=40))
+    first.thread.start()
+    with pytest.raises(SystemExit):
+        trainer.train()
+    first.end()
+    weights = weights_in(trainer.state.best_model_checkpoint)
+    shutil.rmtree(first.path / "out")
+    second = run()
+    second.train(
+        successor := as_only_reader(
+            scoring_download(selecting(second, [], max_steps=40, eval_steps=20, save_steps=20), 0.9)
+        )
+    )
+    assert not is_incomplete(second.directory.load_status())
+    for found in (successor.model.state_dict(), weights_in(second.directory.model)):
+        assert_equal(found, weights)
+
+
+@pytest.mark.parametrize("stored_as", ["upload", "checkpoint"])
+def test_damaged_best_model_is_uploaded_again(run, monkeypatch, stored_as):
+    first = run()
+    first.train(trainer := as_only_reader(selecting(first, [0.9], max_steps=4)))
+    evaluated = first.directory.evaluated
+    if stored_as == "checkpoint":
+        shutil.rmtree(evaluated / "uploaded")
+    path = max(evaluated.glob("*/*.safetensors" if stored_as == "checkpoint" else "uploaded/*"), key=os.path.getsize)
+    damaged = path.read_bytes()[:-64] + bytes(64)
+    path.unlink()
+    path.write_bytes(damaged)
+    second = run(may_extend=True)
+    second.train(as_only_reader(selecting(second, [], max_steps=6)))
+    assert any("is damaged" in line["text"] for line in second.lines("warning"))
+    assert not is_incomplete(second.directory.load_status())
+    assert_equal(weights_in(second.directory.model), weights_in(trainer.state.best_model_checkpoint))
+
+
 def test_run_is_incomplete_until_the_upload_can_be_stored(run, monkeypatch):
-    failing, first = Mock(side_effect=OSError("No space left on device")), run()
-    with monkeypatch.context() as full_disk:
-        full_disk.setattr("hf_diloco.syncer.learners.best_upload.save_file", failing)
+    failing, first = Mock(side_effect=OSError(errno.EIO, "Input/output error")), run()
+    with monkeypatch.context() as broken_disk:
+        broken_disk.setattr("hf_diloco.storage.uploaded_model.save_file", failing)
         first.train(trainer := as_only_reader(selecting(first, [0.9], max_steps=4)))
     assert failing.call_count == 1
     assert "holds global weights within about" in summary(first)

@@ -176,6 +176,10 @@ class Shutdown:
             evaluate = partial(self._evaluate_saved_model, self._learner.published)
             self._learner.leave(self._stop_reason, permanently=False, preempted=True, evaluate=evaluate)
 
+    def is_out_of_time(self) -> bool:
+        """Return whether a signal has left this rank no more time to send anything."""
+        return self.interrupted() and self._preemption.elapsed_seconds >= Notice.of(self._plugin).send_seconds
+
     def _evaluate_saved_model(self, loaded: Callable[[], AbstractContextManager[None]]) -> tuple[float, float] | None:
         if self.evaluate is None:
             return None

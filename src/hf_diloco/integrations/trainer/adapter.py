@@ -428,7 +428,12 @@ class TrainerAdapter:
     def _exit_preempted(self, *, after: TrainerCallback | None = None) -> NoReturn:
         """Handle preemption: send the remaining progress, save a checkpoint, fire ``on_train_end`` and exit."""
 
+        def load_best() -> None:
+            with temporarily(self, "member", None):  # The checkpoint of the last step is saved.
+                self.trainer._load_best_model()
+
         def close() -> None:
+            self._evaluations.upload_before_exit(self._session.member, load_best)
             self.close()
             end_training(self.trainer, after=after)
 

@@ -129,6 +129,11 @@ class Evaluations:
         self._downloaded_score = score
         return True
 
+    def upload_before_exit(self, member: Membership, load_best: Callable[[], None]) -> None:
+        """Keep the run's best model from leaving with this learner's disk. Call this on all ranks."""
+        if self._trainer.args.load_best_model_at_end and self._stage is not None:
+            self._best.upload_before_exit(member, load_best)
+
     def _measure_score(self) -> float | None:
         args = self._trainer.args
         metric = finite(self._measure().get(f"eval_{metric_name(args)}"))

@@ -1,10 +1,11 @@
 """Reads the small files of a run directory that earlier releases wrote differently, or that only they wrote."""
 
+import json
 from pathlib import Path
 from typing import Any
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.storage.files import exists
+from hf_diloco.storage.files import checksum_of, exists
 
 # Format 3 marked two operations with a file that holds a number. Their base checkpoints have replaced both.
 _PENDING_ROLLBACK = "pending-rollback"
@@ -41,6 +42,14 @@ def check_can_stop(run_format: int) -> None:
             "This run's syncer is from an earlier release. Stop each learner with Ctrl-C or SIGTERM, and then the "
             "syncer."
         )
+
+
+def upload_without_index(directory: Path) -> dict[str, Any] | None:
+    """Return the index of an uploaded best model from before format 15, which stored its score but no checksums."""
+    if not exists(directory / "score.json"):
+        return None
+    files = {path.name: checksum_of(path) for path in directory.glob("[0-9]*.safetensors")}
+    return {"score": json.loads((directory / "score.json").read_bytes()), "checksums": files}
 
 
 def migrate_spikes(stored: Any) -> Any:

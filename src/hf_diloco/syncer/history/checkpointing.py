@@ -14,7 +14,7 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.storage import events
 from hf_diloco.storage.catalog.catalog import Catalog
-from hf_diloco.storage.checkpoint import checkpoints_by_step, load_tensors
+from hf_diloco.storage.checkpoint import checkpoints_by_step, delete_checkpoint, load_checkpoint, load_tensors
 from hf_diloco.storage.evaluated import keep_evaluated, stored_in
 from hf_diloco.storage.files import RETRY_SECONDS, NotWrittenError, lacks_room
 from hf_diloco.storage.fragment_files import RemoteFragment, fragment_path
@@ -209,9 +209,27 @@ class Checkpointer:
         self._pending.update(Write.EVALUATED, None)
         self._record(path, facts.coverage, durable=True)
         self._catalog.close()
+        if facts.final:
+            self._delete_damaged_results(path)
         self.delete_released()  # The export of the model needs room too.
         self._spikes.make_room()
         self._poll_spikes(time.monotonic())
+
+    def _delete_damaged_results(self, latest: Path) -> None:
+        """Verify the models that may become the run's result, while a learner can still upload a damaged one."""
+        checked = {latest}
+        while paths := self._selectable() - checked:
+            checked |= paths
+            for path in sorted(paths):
+                try:
+                    load_checkpoint(path)
+                except DiLoCoError as error:
+                    self._tape.warn(f"The checkpoint of a best model is damaged, and is deleted: {error}")
+                    delete_checkpoint(path)
+                    self._catalog.end_checkpoint(stored_in(self._directory))
+
+    def _selectable(self) -> set[Path]:
+        return {offer.checkpoint.path for offer in self._catalog.offers if offer.checkpoint and offer.score.loads_best}
 
     def delete_released(self) -> None:
         """Delete the models that the catalog has released. Call this only if no checkpoint follows to do so."""

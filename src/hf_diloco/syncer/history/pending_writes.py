@@ -30,6 +30,10 @@ class Write(Enum):
         "To keep an evaluated model, merges are paused",
         "An evaluated model has no checkpoint, and the learners' steps after it were not merged.",
     )
+    UPLOAD = (
+        "The upload of the best model waits",
+        "The best model is only in the checkpoint of the learner that has saved it.",
+    )
     CHECKPOINT = (
         "The run cannot end",
         "The last checkpoint and the model were not written. The resumed run has every published merge, but its outer "

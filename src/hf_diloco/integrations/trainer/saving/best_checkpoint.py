@@ -114,6 +114,23 @@ class BestCheckpoint:
             if _send(member, wanted, interrupted) is not None:
                 return
 
+    def upload_before_exit(self, member: Membership, load: Callable[[], None]) -> None:
+        """Load the checkpoint and send it, if the syncer wants it from a learner that is stopped or preempted."""
+        reports = member.learner.reports if isinstance(member.learner, Leader) else None
+        wanted: tuple[str, ...] = ()
+        if (
+            reports is not None
+            and reports.owes_best
+            and self._trainer.state.best_model_checkpoint
+            and not self._is_lost()
+        ):
+            wanted = reports.offer_best(self.score, member.shutdown.is_out_of_time)
+        if wanted := member.data.gather(wanted)[0]:
+            logger.info("%s uploads the best model of the run", member)
+            if self._trainer.state.best_model_checkpoint:
+                load()
+            _send(member, wanted, member.shutdown.is_out_of_time)
+
     def to_download(self, member: Membership) -> BestModel | None:
         """Return the run's best model if the script must not continue without it. Only name any other better one."""
         better = self._better_model(member)
@@ -124,8 +141,9 @@ class BestCheckpoint:
 
     def _must_load(self, better: BestModel, member: Membership) -> bool:
         args, metric = self._trainer.args, self._trainer.state.best_metric
-        # With save_steps > eval_steps, the script has chosen not to keep some of its own models.
-        is_own = metric is not None and better.cost == metric_cost(args, metric)
+        # With save_steps > eval_steps, plain training keeps only some models. Several learners must agree on one.
+        is_alone = isinstance(member.learner, Leader) and not (member.learner.has_peers and better.digest)
+        is_own = is_alone and metric is not None and better.cost == metric_cost(args, metric)
         if is_own or not member.holds_global:  # A run that continues has no result yet.
             return False
         # Without a digest, it is the final model, which this script has evaluated too, or its holder is uploading it.
