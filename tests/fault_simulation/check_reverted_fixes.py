@@ -53,7 +53,7 @@ REVERTS = {
     "a restart after a rollback ends the run": (
         "early end:",
         Edit(
-            "syncer/run.py",
+            "syncer/run_state.py",
             "gone_learners=sorted(gone)",
             "gone_learners=[who for who in self.ledger.accounts if who in gone or who not in self.rounds.members]",
         ),
@@ -77,7 +77,7 @@ REVERTS = {
         Edit("syncer/service.py", "if self._run.has_lost_first_learner:", "if False:"),
         Edit(
             "syncer/run.py",
-            "if not self.initial_model.complete and learner_id != self._supplier_id:",
+            "if not self.initial_model.complete and learner_id != self.supplier_id:",
             "if False:",
         ),
     ),
@@ -100,7 +100,7 @@ REVERTS = {
     "a full disk deletes the best model": (
         "best model:",
         Edit(
-            "syncer/run.py",
+            "syncer/run_state.py",
             "self.health.spikes.make_room",
             "lambda _: __import__('shutil').rmtree(run_directory.evaluated, ignore_errors=True)",
         ),

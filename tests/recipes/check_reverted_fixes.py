@@ -52,7 +52,7 @@ REVERTS = {
         {"the first attempt runs out of memory": "once logs"},
     ),
     "a syncer that resumes has lost the limit on rates": (
-        Edit("syncer/run.py", "reset(resumption.history.rate_limit)", "reset()"),
+        Edit("syncer/run_state.py", "reset(resumption.history.rate_limit)", "reset()"),
         {"a loop that sets its own rate starts again after a stop": "rate:"},
     ),
     "numbered batches are not compared": (

@@ -47,7 +47,7 @@ class UploadedModel:
         except (OSError, ValueError, msgspec.DecodeError) as error:
             raise DiLoCoError(f"{self._directory} cannot be read: {error}") from error
         self._index = index
-        return index and index.score
+        return None if self._index is None else self._index.score
 
     def tensors(self) -> dict[str, Tensor]:
         """Memory-map the stored model."""

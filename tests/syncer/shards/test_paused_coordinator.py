@@ -17,8 +17,8 @@ def test_update_outlasts_a_pause_unless_its_shard_is_lost(lost_fragments, handle
     syncer._on_update = lambda arrived: handled.append(arrived.update.fragment_index)
     for index in (0, 1):
         update = SimpleNamespace(fragment_index=index)
-        syncer._shards.reports.append(UpdateArrived(index, 0, "", update, num_bytes=1, norm=1.0, problem=None))
-    syncer._shards.reports.append(ShardLost(lost_fragments))
+        syncer.shards.reports.append(UpdateArrived(index, 0, "", update, num_bytes=1, norm=1.0, problem=None))
+    syncer.shards.reports.append(ShardLost(lost_fragments))
     syncer._wait(lambda: True)
     assert handled == []
     syncer.poll()

@@ -181,7 +181,7 @@ def test_stop_warns_until_training_has_repaired_an_average(caplog):
     for until, warns in (320, True), (345, False):
         run.run(until=until)
         caplog.clear()
-        warn_if_unrepaired(run.syncer.view, run.syncer._directory, run.syncer._tape)
+        warn_if_unrepaired(run.syncer.view, run.syncer.directory, run.syncer.tape)
         assert ("recent average" in caplog.text) == warns
 
 

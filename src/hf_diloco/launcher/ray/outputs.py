@@ -11,8 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.integrations.shared.saving import results
-from hf_diloco.learner.result_record import RECORD, priority
+from hf_diloco.learner.result_record import RECORD, Priority, priority
 
 _CHUNK_BYTES = 16 << 20
 _SKIPPED_DIRECTORY = re.compile(r"checkpoint-\d+|__pycache__")
@@ -25,7 +24,7 @@ class Output(NamedTuple):
     name: Path
     num_bytes: int
     written_ns: int
-    priority: results.Priority = (0, 0)
+    priority: Priority = (0, 0)
 
 
 class Workspace(NamedTuple):

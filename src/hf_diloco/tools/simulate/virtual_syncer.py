@@ -92,7 +92,7 @@ class VirtualSyncer(RunCoordinator):
         resumption = Resumption(replace(config, total_steps=None), directory)
         super().__init__(run_spec, links, tape, directory, pump, Mirror(config, directory), resumption, journal=journal)
         self.verdicts: list[tuple[int, Verdict]] = []
-        detector = self._updates.detector = _RecordingDetector(config.num_fragments, config.sync_every)
+        detector = self.updates.detector = _RecordingDetector(config.num_fragments, config.sync_every)
         detector.verdicts = self.verdicts
 
     def finish_first_checkpoint(self, now: float) -> None:
@@ -117,5 +117,5 @@ class VirtualSyncer(RunCoordinator):
 
     def _send(self, action: ms.Send) -> None:
         if isinstance(action.message, ms.SendValues):  # all learners describe the same run, so any may begin it
-            (self._supplier_id,) = action.learner_ids
+            (self.supplier_id,) = action.learner_ids
         super()._send(action)

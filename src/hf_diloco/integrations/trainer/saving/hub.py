@@ -25,8 +25,6 @@ from transformers import Trainer
 
 from hf_diloco.integrations.shared.overrides import temporarily
 from hf_diloco.integrations.shared.saving.results import (
-    WEIGHT_KEYS,
-    Priority,
     Result,
     adopt_weights,
     locked,
@@ -36,6 +34,7 @@ from hf_diloco.integrations.shared.saving.results import (
 from hf_diloco.integrations.trainer.evaluation import OF_GLOBAL_MODEL
 from hf_diloco.integrations.trainer.saving.directories import is_assigned
 from hf_diloco.integrations.trainer.saving.user_files import result_files
+from hf_diloco.learner.result_record import WEIGHT_KEYS, Priority
 
 logger = logging.getLogger(__name__)
 
