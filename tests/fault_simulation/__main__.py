@@ -32,7 +32,7 @@ def parse_arguments() -> argparse.Namespace:
         "seeds",
         nargs="+",
         metavar="SEED|FIRST:STOP",
-        help="a seed, a range without its end, an ending such as stop/slow, or `endings`",
+        help="a seed, a range without its end, either after `result/`, an ending such as stop/slow, or `endings`",
     )
     parser.add_argument("-v", "--logs", action="store_true", help="print each schedule with the logs of all processes")
     parser.add_argument("-q", "--quiet", action="store_true", help="print only one line for each problem")
@@ -92,7 +92,10 @@ def problems_of(seeds: list[int | str], args: argparse.Namespace) -> Iterator[tu
 
 def parse_seeds(text: str) -> list[int | str]:
     from fault_simulation.endings import CASES
+    from fault_simulation.result_seeds import PREFIX
 
+    if text.startswith(PREFIX):
+        return [f"{PREFIX}{seed}" for seed in parse_seeds(text.removeprefix(PREFIX))]
     if text == "endings" or text in CASES:
         return [case for case in CASES if text in (case, "endings")]
     return list(range(*map(int, text.split(":")))) if ":" in text else [int(text)]

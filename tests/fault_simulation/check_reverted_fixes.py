@@ -20,6 +20,10 @@ HERE = Path(__file__).parent
 # The first 200 usually suffice, but any change of timing gives each seed another schedule.
 SEEDS = (*SEEDS_WITH_LOST_UPLOAD, "0:1000")
 SEEDS_OF_CI = ("0:121",)
+# These are tried first for a problem that only they check.
+FIRST_SEEDS = {"ending:": ["endings"]} | {
+    problem: ["result/0:200"] for problem in ("wrong model:", "does not end", "missing data:")
+}
 
 
 class Edit(NamedTuple):
@@ -45,6 +49,18 @@ REVERTS = {
     "a learner that was overtaken early adds its steps": (
         "ending:",
         Edit("protocol/learner/operations.py", "fragment.check_overtaken(counters.steps)", "pass"),
+    ),
+    "a missing score selects an earlier model": (
+        "wrong model:",
+        Edit("syncer/learners/score_reports.py", "stage.is_open or self._rounds.phase is RunPhase.TRAINING", "False"),
+    ),
+    "a diverging recipe never ends": (
+        "does not end",
+        Edit("protocol/syncer/faults/setbacks.py", "return has_lasted and", "return False and"),
+    ),
+    "a slow site leaves out its data": (
+        "missing data:",
+        Edit("protocol/sites.py", "return counts_own_epochs and", "return False and"),
     ),
     "learners keep their own learning rates": (
         "schedule: the peak rates differ",
@@ -206,7 +222,7 @@ def expect_problem(tmp_path, seeds, problem, *edits):
     command = [
         sys.executable,
         HERE,
-        *(["endings"] if problem == "ending:" else []),
+        *FIRST_SEEDS.get(problem, ()),
         *seeds,
         "--quiet",
         "--until",

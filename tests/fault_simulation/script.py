@@ -167,7 +167,7 @@ class Script:
             recipe_position=recipe_position(saved),
             work_record=saved.get("work", ""),
         )
-        with mock.patch.dict(os.environ, HF_DILOCO_OWN_DATA=str(self._has_second_corpus)):
+        with mock.patch.dict(os.environ, HF_DILOCO_OWN_DATA=str(self._has_own_data)):
             member = membership.Membership(
                 model,
                 DiLoCoPlugin(syncer=self.job.address, learner_id=self.learner_id, token="ab" * 32),
@@ -175,7 +175,7 @@ class Script:
                 is_training=lambda _: True,
                 source=None if self.scenario.data == "own" else lambda group: self._source(saved),
             )
-        self.job.clocks.append(member.learner.clock)
+        self._before_join(member)
         member.join()
         self._report(member)
         member.shutdown.evaluate = partial(self._evaluate, member, model)
@@ -192,6 +192,9 @@ class Script:
         finally:
             member.end()
         self.final_model = model if member.holds_global else None
+
+    def _before_join(self, member: membership.Membership) -> None:
+        self.job.clocks.append(member.learner.clock)
 
     def _own_steps(self, saved: dict[str, Any]) -> int:
         """Return the length of the script's schedule."""
@@ -344,6 +347,10 @@ class Script:
         for old in self.checkpoints()[:-_SAVE_TOTAL_LIMIT]:
             shutil.rmtree(old)
         return str(path)
+
+    @property
+    def _has_own_data(self) -> bool:
+        return self._has_second_corpus
 
     @property
     def _has_second_corpus(self) -> bool:

@@ -8,11 +8,12 @@ import os
 import random
 from functools import partial
 from pathlib import Path
+from types import ModuleType
 from typing import NamedTuple
 
 import torch
 
-from fault_simulation import endings, seams
+from fault_simulation import endings, result_seeds, seams
 from fault_simulation.checks.auxiliary import check_auxiliary
 from fault_simulation.checks.causes import check_causes
 from fault_simulation.checks.exports import check_exports
@@ -24,6 +25,7 @@ from fault_simulation.departures import departures
 from fault_simulation.faults import draw_faults
 from fault_simulation.scenario import OUT_OF_MARKS, Scenario, draw_scenario, with_more_marks
 from fault_simulation.scheduler import current_process, scheduler
+from fault_simulation.script import Script
 from fault_simulation.threads import Thread
 from fault_simulation.world import World
 from hf_diloco.protocol.syncer.membership.members import RETURN_SECONDS
@@ -59,18 +61,19 @@ class Outcome(NamedTuple):
 
 
 def simulate(seed: int | str, directory: Path, *, has_more_marks: bool = False) -> Outcome:
-    """Simulate a seed or one of `endings.CASES` in an empty directory. Call `seams.install` first."""
+    """Simulate a seed, one of `result_seeds` or one of `endings.CASES` in an empty directory. Call `seams.install` first."""
     os.chdir(directory)
     torch.default_generator.manual_seed(0)
     scheduler.reset(seed)
-    scenario = draw_scenario(seed) if isinstance(seed, int) else endings.scenario_of(seed)
+    scenario = draw_scenario(seed) if isinstance(seed, int) else _family_of(seed).scenario_of(seed)
     if has_more_marks:
         scenario = with_more_marks(scenario)
     seams.stretch_polling(scenario.step_seconds)
     seams.stand_for(scenario.stands_for)
     seams.replace("storage.tape_parts:PART_BYTES", scenario.tape_part_bytes)
     departures.reset(seed, scenario.rejection_chance)
-    world = World(scenario, random.Random(f"{seed} faults"))
+    script_type = result_seeds.script_of(seed) if _family_of(str(seed)) is result_seeds else Script
+    world = World(scenario, random.Random(f"{seed} faults"), script_type)
     seams.replace("syncer.service:write_status", world.write_status)
     operator = scheduler.new_process("operator")
     Thread(partial(_operate, world, seed), process=operator).start()
@@ -79,11 +82,15 @@ def simulate(seed: int | str, directory: Path, *, has_more_marks: bool = False) 
     return Outcome(scenario, world.main.faults, scheduler.problems, scheduler.limits, scheduler.log, scheduler.applied)
 
 
+def _family_of(seed: str) -> ModuleType:
+    return result_seeds if seed.startswith(result_seeds.PREFIX) else endings
+
+
 def _operate(world: World, seed: int | str) -> None:
     if isinstance(seed, int):
         _operate_with_faults(world, seed)
     else:
-        endings.operate(world, seed)
+        _family_of(seed).operate(world, seed)
     current_process().kill()
 
 

@@ -43,6 +43,11 @@ def test_many_runs_survive_random_faults_and_every_check_applies():
 
 
 @pytest.mark.long
+def test_runs_end_and_their_exit_codes_tell_the_truth():
+    assert len(simulate("result/0:36")) == 36
+
+
+@pytest.mark.long
 def test_rejected_steps_of_an_outage_are_trained_again():
     output = output_of("11000498", "--logs")
     assert "brings unmerged steps from its checkpoint" in output

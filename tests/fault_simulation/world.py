@@ -36,8 +36,10 @@ _FIRST_REPLACEMENT_ID = 100  # The first machine of each site has the site's num
 class World:
     """The main run, its mirror, and any runs that were copied from it."""
 
-    def __init__(self, scenario: Scenario, rng: random.Random) -> None:
+    def __init__(self, scenario: Scenario, rng: random.Random, script_type: type[Script] = Script) -> None:
         self.scenario = scenario
+        self.script_type = script_type
+        self.on_message: Callable[[Process, ms.Message], None] = lambda *_: None
         self.rng = rng
         self.steps: list[Step] = []
         self.updates: dict[tuple[str, int], tuple[ms.Update, Tensor]] = {}  # by id and fragment
@@ -63,6 +65,7 @@ class World:
 
     def _observe(self, learner: Process, message: ms.Message, payload: Tensor | None) -> None:
         departures.observe(learner, message)
+        self.on_message(learner, message)
         match message:
             case ms.SupplyFragment():
                 self._run_of(learner).begin()
@@ -201,7 +204,7 @@ class Run:
         world, site = self.world, len(self.learners)
         step_seconds = world.scenario.step_seconds * world.rng.choice([1, 1, 1, 1.3, 4] if site else [1])
         disks = ROOT / "learners" / self.name
-        script = Script(world.scenario, self.job, site, [site], disks, step_seconds, world.steps)
+        script = world.script_type(world.scenario, self.job, site, [site], disks, step_seconds, world.steps)
         service = self._service(f"learner-{site}", partial(self._run_learner, script))
         service.excuses.append(lambda error: isinstance(error, SyncerUnreachableError | BadExampleError))
         service.excuses.append(self._adopts_epochs)

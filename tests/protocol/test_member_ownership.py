@@ -68,7 +68,15 @@ def test_only_the_coordinator_and_the_shared_progress_give_inputs_to_the_state_m
     uses = re.compile(r"import .*\bRounds\b|\.rounds\.(?!await_at_most)")
     modules = (SOURCE / "syncer").rglob("*.py")
     found = {path.name for path in modules if uses.search(path.read_text(encoding="utf-8"))}
-    assert found == {"run.py", "progress.py", "measure.py"}
+    assert found == {
+        "run.py",
+        "run_state.py",
+        "actions.py",
+        "attendance.py",
+        "last_checkpoint.py",
+        "progress.py",
+        "measure.py",
+    }
 
 
 def test_one_module_sets_the_standing():

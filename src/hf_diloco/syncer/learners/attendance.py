@@ -45,7 +45,9 @@ class Attendance:
         if decision.saved and decision.accounted:
             hello = replace(hello, incarnation=decision.saved.incarnation)
             logger.info("[syncer] Learner %d brings unmerged steps from its checkpoint.", learner_id)
-        if (account.has_ended or not hello.global_step) and run.view.phase is RunPhase.TRAINING:
+        is_new_process = account.has_ended or not hello.global_step
+        continues_own_data = account.num_planned_steps > 0 and hello.resumed_at > 0  # A site then misses nothing.
+        if is_new_process and not continues_own_data and run.view.phase is RunPhase.TRAINING:
             account.skip_to(run.outer_step, run.run_spec.config.sync_every)
         is_extended = run.view.phase is RunPhase.TRAINING and run.run_spec.extend(learner_id, hello)
         site = self._plan_site(learner_id, hello)

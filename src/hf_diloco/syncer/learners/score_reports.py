@@ -75,9 +75,9 @@ class ScoreReports:
         self._hosts[learner_id] = hello.host.partition(",")[0]
 
     def disconnect(self, learner_id: int, *, was_uploading: bool = False) -> None:
-        """Forget a learner whose connection has ended, unless it has left the run and will repeat what is missing."""
+        """Forget a learner whose connection has ended, unless the run is ending and it may repeat what is missing."""
         host = self._hosts.get(learner_id, "")
-        may_return = self.has_stayed(learner_id) and (was_uploading or learner_id in (*self._selecting, *self._away))
+        may_return = was_uploading or learner_id in (*self._selecting, *self._away)
         self.forget(learner_id)
         if may_return and self._rounds.phase is not RunPhase.TRAINING:
             self.expect_returns({learner_id: host})

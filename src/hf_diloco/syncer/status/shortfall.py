@@ -62,6 +62,8 @@ def find_shortfall(status: Status, interrupted: Sequence[int] = ()) -> Shortfall
     share = 1.0 if status.progress is None else status.progress
     if status.tokens_planned:
         share = status.tokens.merged / status.tokens_planned
+    if status.learners and all(row.own_steps and not has_failed(row) for row in status.learners):
+        share = _share_of_sites(status)
 
     # In a run by epochs, the others take over lost work. A learner that is merely slow does not make a run short.
     may_lack_tokens = not status.tokens_planned or share < 1 - LENGTH_TOLERANCE
@@ -74,6 +76,12 @@ def find_shortfall(status: Status, interrupted: Sequence[int] = ()) -> Shortfall
         elif _has_lost_planned_tokens(status):
             causes.append("Progress was lost, so the run trained on fewer tokens than planned.")
     return Shortfall(max(1 - share, 0.0), causes, has_ended_early) if causes else None
+
+
+def _share_of_sites(status: Status) -> float:
+    """Return the merged share of the sites' own steps. Their sizes differ, so the run's last step does not tell it."""
+    counts = [(*row.own_steps, row.missed_steps) for row in status.learners if row.own_steps]
+    return sum(min(done - missed, planned) for done, planned, missed in counts) / sum(one[1] for one in counts)
 
 
 def is_incomplete(status: Status) -> bool:
