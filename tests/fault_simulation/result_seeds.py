@@ -25,6 +25,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.storage import events
 from hf_diloco.storage.saved_run import latest_run, run_at_step
 from hf_diloco.storage.tape import read_events
+from hf_diloco.syncer.status.scores import selected_score
 from hf_diloco.syncer.status.shortfall import is_incomplete
 
 PREFIX = "result/"
@@ -113,7 +114,11 @@ def operate(world: World, seed: str) -> None:
     _strike(run, script)
     if not world.wait_until(lambda: run.syncer.is_done or _has_diverged(run), _PATIENCE_STEPS):
         scheduler.fail(f"end: the run is still {run.status().state!r}\n{run.status()}")
-    elif script is DivergingScript:
+        return
+    if selected := selected_score(run.status()):  # This holds whatever the exit code is.
+        final = _cost_of(run, latest_run(run.directory).tensors())
+        expect(selected.cost <= final, f"wrong model: one that scores {selected.cost} replaces the final {final}")
+    if script is DivergingScript:
         _check_divergence(run)
     elif is_incomplete(run.status()):
         summary = "\n".join(run.syncer.process.output)

@@ -61,7 +61,7 @@ class Outcome(NamedTuple):
 
 
 def simulate(seed: int | str, directory: Path, *, has_more_marks: bool = False) -> Outcome:
-    """Simulate a seed, one of `result_seeds` or one of `endings.CASES` in an empty directory. Call `seams.install` first."""
+    """Simulate a seed, a `result/` seed or an ending in an empty directory. Call `seams.install` first."""
     os.chdir(directory)
     torch.default_generator.manual_seed(0)
     scheduler.reset(seed)
