@@ -31,6 +31,7 @@ from hf_diloco.syncer.status.shortfall import is_incomplete
 PREFIX = "result/"
 _SCRIPTS = (SelectingScript, SiteScript, SelectingScript, DivergingScript, SelectingScript, SiteScript)
 _PATIENCE_STEPS = 2000
+_MAX_TRAINED_STEPS = 400  # of all learners
 _MIN_SHARE = 0.85  # of the sites' steps. A run tolerates 5 % of absences, and as much of lost work.
 
 _STAGES: dict[str, Callable[[ms.Message], bool]] = {
@@ -112,8 +113,13 @@ def operate(world: World, seed: str) -> None:
         list(run.learners.values())[1].step_seconds *= world.rng.choice([1, 4, 10])
     run.start()
     _strike(run, script)
-    if not world.wait_until(lambda: run.syncer.is_done or _has_diverged(run), _PATIENCE_STEPS):
-        scheduler.fail(f"end: the run is still {run.status().state!r}\n{run.status()}")
+
+    def has_ended() -> bool:
+        return run.syncer.is_done or _has_diverged(run)
+
+    world.wait_until(lambda: has_ended() or len(world.steps) > _MAX_TRAINED_STEPS, _PATIENCE_STEPS)
+    if not has_ended():
+        scheduler.fail(f"end: the run does not end, and is still {run.status().state!r}\n{run.status()}")
         return
     if selected := selected_score(run.status()):  # This holds whatever the exit code is.
         final = _cost_of(run, latest_run(run.directory).tensors())
@@ -137,8 +143,10 @@ def _strike(run: Run, script: type[Script]) -> None:
     """Draw a stage, and have a fault happen as soon as a message shows that a learner has reached it."""
     world, rng = run.world, run.world.rng
     stages = _STAGES | (_STAGES_OF_SELECTION if script is SelectingScript else {})
-    name = rng.choice([*_HARMLESS, *_HARMLESS, "kill syncer", *_HARMFUL])
-    stage = "training" if name == "stop run" or script is DivergingScript else rng.choice(list(stages))
+    name = rng.choice([*_HARMLESS, *_HARMFUL])
+    stage = (
+        "training" if name == "stop run" or script is DivergingScript else rng.choice([*stages, "goodbye", "goodbye"])
+    )
     fault, reached = (_HARMLESS | _HARMFUL)[name], []
 
     def strike(learner: Service) -> None:
