@@ -126,7 +126,7 @@ class Divergence(Struct, kw_only=True):
 
     Attributes:
         num_resets: The resets since the run last made progress.
-        first_step: The global step of the first of them.
+        first_step: The global step of the model at the first of them.
         reason: What was wrong with the last update.
         sound_step: The step by which commands name the last checkpoint from before that, if one is left.
     """

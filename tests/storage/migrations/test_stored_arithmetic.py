@@ -20,6 +20,7 @@ from hf_diloco.tools.simulate.recording import Recording
 pytestmark = pytest.mark.fast
 
 DEFAULT = config_to_dict(SyncerConfig())
+BEFORE_0_15 = RELEASES[: RELEASES.index("a60f3a6")]  # These had no recipe by default, and another arithmetic.
 STEP_SETTINGS = ("merge", "outer_lr", "outer_momentum", "outer_boost", "damping")
 # These had no boost, and a rule that still exists.
 FIRST_STEPS = {"b697e99": ("rda-per-tensor", 0.7, 0.7, 0, "off"), "2546aff": ("rda", 1, None, 0, "off")}
@@ -36,7 +37,7 @@ def test_run_with_the_default_rule_of_its_release_continues_with_the_present_one
         assert config.weight_decay_exponent == stored.get("weight_decay_exponent", 0)
         assert config.is_automatic("wire_format") == ("not_given" in stored)
     if "not_given" in stored:
-        learners = {"expected_learners": 2, "recipe_learners": 2}
+        learners = {"expected_learners": 2} | ({"recipe_learners": 2} if release in BEFORE_0_15 else {})
         assert given_settings(resumed) == {"num_fragments": 4, "sync_every": 8, "num_shards": 2, **learners}
     assert migrate_settings(config_to_dict(resumed)) == config_to_dict(resumed)
 
@@ -46,7 +47,7 @@ def test_retired_rule_is_replaced_without_the_settings_that_the_user_gave():
     assert config_from_stored(migrate_settings(stored)) == SyncerConfig(outer_boost=0.5)
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", BEFORE_0_15)
 def test_tape_is_readable_but_its_replay_names_the_release_that_has_its_arithmetic(release, tmp_path):
     tape = list(read_events(RunDirectory(unpack(release, "finished", tmp_path), create=False).tape))
     assert any(isinstance(event, events.Round) for event in tape)

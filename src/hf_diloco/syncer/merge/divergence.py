@@ -36,7 +36,8 @@ class DivergenceWatch:
         is_fault = verdict.action == "reset" and verdict.discard_reason is DiscardReason.FAULT
         if not is_fault or rounds.phase is not RunPhase.TRAINING or self.refusal is not None:
             return
-        setbacks.record_reset(learner_id, update.steps, rounds.outer_step)
+        # The clock runs on without merges, and the last ones before a reset may have caused it.
+        setbacks.record_reset(learner_id, update.steps, min(version.outer_step for version in rounds.current))
         if setbacks.is_hopeless({member.learner_id for member in rounds.members.working}):
             self._found = Divergence(
                 num_resets=setbacks.num_resets, first_step=setbacks.first_step, reason=verdict.reason

@@ -17,7 +17,7 @@ class Setbacks:
 
     Attributes:
         num_resets: The number of those resets.
-        first_step: The global step of the first of them.
+        first_step: The step of the global model at the first of them.
     """
 
     def __init__(self, sync_every: int) -> None:
