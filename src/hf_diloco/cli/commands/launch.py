@@ -93,8 +93,8 @@ def launch(
     options before SCRIPT: everything after it is passed to the script, with {learner_id} replaced by each learner's id.
 
     Ctrl-C or SIGTERM stops the run gracefully and saves the global model. A second Ctrl-C kills the learners. The exit
-    code is 0 if the run finished with a complete model and no learner failed permanently, 78 if it did not finish
-    and a learner exited with 78, and 1 otherwise.
+    code is 0 if the run finished with a complete model and no learner failed permanently, 78 if a learner
+    exited with 78, and 1 otherwise.
     """
     command = options.script_command(script, script_args, module)
     specified = {*job, *job_defaults(accelerate_config or ())}
@@ -141,7 +141,7 @@ def launch(
         resume_command = ["hf-diloco", "launch", *argv]
         remember_resume_command(run.run_dir, shlex.join(resume_command))
         result = run.wait()
-        is_refused = not result.finished and NOT_ATTACHABLE in result.failed_learners.values()
+        is_refused = NOT_ATTACHABLE in result.failed_learners.values()
         status = run.status()
         has_progress = resume or status is None or status.merges > 0
         if result.resumable and is_refused and not has_progress:
