@@ -5,6 +5,7 @@ from support.children import DEADLINE_SECONDS
 
 from hf_diloco.errors import RunDivergedError
 from hf_diloco.storage.resume_command import RunCommands
+from hf_diloco.storage.saved_run import run_at_step
 from hf_diloco.syncer.status.incidents import incident_lines
 
 pytestmark = pytest.mark.fast
@@ -19,12 +20,15 @@ def test_run_stops_with_a_remedy_that_works(run):
         first.trainer(0, **RECIPE).train()
     first.thread.join(DEADLINE_SECONDS)
     status = first.directory.load_status()
-    assert (status.state, status.divergence.sound_step) == ("stopped", 0)
+    step = status.divergence.sound_step  # It counts the recipe's steps, including any that the learner still held.
+    sound = run_at_step(first.directory, step)
+    assert (status.state, sound.facts.num_merges) == ("stopped", 0)
+    assert max(tensor.abs().max() for tensor in sound.tensors().values()) <= 1
     *_, remedy = incident_lines(status, RunCommands(first.directory.path, status.address))
     assert "--lr-scale" in remedy
-    assert "--rollback-to 0" in remedy
+    assert f"--rollback-to {step}" in remedy
 
-    second = run(go_back_to=0, lr_scale=1e-32)
+    second = run(go_back_to=step, lr_scale=1e-32)
     second.train(second.trainer(0, **RECIPE))
     status = second.directory.load_status()
     assert (status.state, status.recipe_step, status.divergence) == ("finished", 12, None)
