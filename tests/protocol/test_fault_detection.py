@@ -24,6 +24,7 @@ class Rounds:
         self.datasets = dict.fromkeys(self.merged_at, dataset)
         self.found_inflated = set()
         self.rate = lambda who, step: 1.0  # The script has set it, and the norms follow it.
+        self.step_examples = {}  # by learner, if they are known
         self.step = 0
         self.actions, self.undecided, self.merged = [], [], []
         self.obeys = True
@@ -41,7 +42,7 @@ class Rounds:
                     round=round_id, fragment_index=index, update_id=f"{who}-{start}/{step}", steps=steps, tokens=steps,
                     anchor=Version(1, merged_at[index]), wire_format="fp32", held_seconds=0.0, at_step=step - start,
                     has_new_optimizer=self.has_new_optimizer[who], found_summary_inflated=who in self.found_inflated,
-                    min_rate=min(rates), max_rate=max(rates),
+                    min_rate=min(rates), max_rate=max(rates), examples=steps * self.step_examples.get(who, 0),
                 )  # fmt: skip
                 norm = scale(who, step) * steps**0.75 * statistics.fmean(rates)
                 verdict = self.detector.classify(
@@ -94,6 +95,19 @@ def test_persistent_outlier_is_reset_twice_and_then_excluded(num_learners, facto
     assert {who for who, *_ in rounds.actions} == {1}
     assert rounds.num_merged(1, after=40) <= max_merged
     assert " times " in rounds.actions[-1][2]
+
+
+@pytest.mark.parametrize("num_learners", [2, 3])
+@pytest.mark.parametrize(
+    ("part", "factor", "measures"), [(2, 16, []), (32, 8, []), (32, 30, EXCLUDED), (512, 6, EXCLUDED)]
+)
+def test_small_part_of_a_batch_explains_only_its_own_noise(num_learners, part, factor, measures):
+    rounds = Rounds(num_learners, warm_up=0)
+    rounds.step_examples = dict.fromkeys(range(num_learners), 512)
+    rounds.run(40)
+    rounds.step_examples[1] = part
+    assert rounds.run(40, faulty(factor)).measures == measures
+    assert bool(rounds.actions) == bool(measures)
 
 
 def test_learner_that_is_faulty_from_the_start_is_excluded():

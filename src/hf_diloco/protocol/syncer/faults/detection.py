@@ -19,6 +19,9 @@ readers of a new dataset, whose summary describes other data.
 
 A script may raise its rate or unfreeze layers at some epoch, which its learners reach at different times. Each update
 therefore states its rates, and is allowed more if they are higher than those with which it is compared.
+
+The run gives a slow learner a small part of the batch. The noise of a gradient, and with it a step of SGD, grows with
+the square root of how much smaller that part is, so such an update is allowed that much more.
 """
 
 import math
@@ -107,11 +110,12 @@ class _Standard(NamedTuple):
     # An update after a long absence includes steps from an earlier phase of training, which may have moved further.
     max_steps: int
     rate: float
+    step_examples: float
 
     def evidence_against(self, sample: _Sample) -> str:
         """Return why an update is an outlier, or an empty string."""
         ratio = sample.size.ratio(*self.sizes)
-        if ratio <= sample.allowed_ratio(self.rate) or sample.update.steps > self.max_steps:
+        if ratio <= sample.allowed_ratio(self.rate, self.step_examples) or sample.update.steps > self.max_steps:
             return ""
         return f"its updates are {ratio:.1f} times as large as those of the other learners"
 
@@ -313,10 +317,18 @@ class _Sample(NamedTuple):
             return math.inf
         return _OUTLIER_RATIO_NEW_OPTIMIZER if self.update.has_new_optimizer or self.has_new_data else _OUTLIER_RATIO
 
-    def allowed_ratio(self, rate: float) -> float:
-        """Return how many times larger the update may be than one that was trained at ``rate``."""
+    @property
+    def step_examples(self) -> float:
+        """The examples of its average step, or 0 if they are unknown."""
+        return self.update.examples / self.update.steps
+
+    def allowed_ratio(self, rate: float, step_examples: float) -> float:
+        """Return how many times larger the update may be than one that was trained with this rate and batch."""
         # Adam's steps grow by more than the rate, because a layer that has hardly trained has consistent gradients.
-        return self.outlier_ratio * self.rise_over(rate) ** 2
+        return self.outlier_ratio * self.rise_over(rate) ** 2 * self.noise_over(step_examples)
+
+    def noise_over(self, step_examples: float) -> float:
+        return math.sqrt(max(step_examples / self.step_examples, 1.0)) if self.step_examples else 1.0
 
     def rise_over(self, rate: float) -> float:
         return max(self.update.max_rate / rate, 1.0)
@@ -337,6 +349,7 @@ class FaultDetector:
         self._standards: dict[int, _Standard] = {}  # by fragment, for the learners on probation
         self._peaks: list[list[float]] = [[] for _ in range(num_fragments)]  # its two largest usual norms per step
         self._peak_rates: dict[int, float] = {}  # by fragment, the highest rate that those norms are known to cover
+        self._step_examples: dict[int, float] = {}  # by fragment, the usual batch in its last round
         self._healthy: set[int] = set()  # the learners of the last round against which nothing is known
         self._allowance = _Allowance(_ALLOWANCE_INTERVALS * num_fragments)
         self._num_rounds = self._num_undecided = 0
@@ -476,7 +489,7 @@ class FaultDetector:
     def _compare_pair(self, index: int, pair: list[_Sample]) -> tuple[list[_Sample], tuple[int, int] | None]:
         """Break a tie with the history and the losses. Return the trusted updates, and the learners if undecided."""
         low, high = sorted(pair, key=lambda one: one.size.per_root)
-        if high.size.ratio(low.size) <= high.allowed_ratio(low.update.min_rate):
+        if high.size.ratio(low.size) <= high.allowed_ratio(low.update.min_rate, low.step_examples):
             return pair, None
         before = self._levels.get(index)
         has_grown = before and before.ratio(low.size) <= _OUTLIER_RATIO < high.size.ratio(before)
@@ -496,13 +509,15 @@ class FaultDetector:
         sizes = [level, self._levels.get(index, level), _median([level, *self._levels.values()])]
         max_steps = _CATCH_UP_FACTOR * max(self._sync_every, statistics.median_low(one.update.steps for one in samples))
         rate = statistics.median_high(one.update.min_rate for one in witnesses)
-        standard = _Standard(sizes, {one.learner_id for one in witnesses}, max_steps, rate)
+        step_examples = statistics.median_high(one.step_examples for one in witnesses)
+        standard = _Standard(sizes, {one.learner_id for one in witnesses}, max_steps, rate, step_examples)
         first = witnesses[0]
         was_just_reset = first.record.num_resets and first.record.num_normal < len(self._peaks)
         # A jump is a change of the training itself if learners agree on it, or if a lone one repeats it after a reset.
         if len(witnesses) > 1 or not self._above_peak(first) or (was_just_reset and self._is_alone(first.record)):
             self._add_peaks(index, [statistics.median_high(map(self._norm_per_step, witnesses))])
             self._peak_rates[index] = max(self._peak_rates.get(index, 0.0), rate)
+            self._step_examples[index] = step_examples
             if not keeps_level:
                 self._levels[index] = level
             self._renew_standard(index, standard, witnesses)
@@ -577,6 +592,7 @@ class FaultDetector:
         ratio = self._norm_per_step(sample) / max(peaks[-1] for peaks in self._peaks if peaks)
         if index in self._peak_rates:
             ratio /= sample.rise_over(self._peak_rates[index])
+        ratio /= sample.noise_over(self._step_examples.get(index, 0.0))
         if ratio <= _PEAK_RATIO or (ratio <= _PEAK_RATIO_ALONE and self._is_alone(sample.record)):
             return ""
         return f"its update of fragment {index} is at least {ratio:.3g} times the usual size"
