@@ -175,6 +175,8 @@ def syncer(
                 store_epochs(directory, str(run_epochs))
             while_loading.close()
             finished = _serve(service, config, directory, display, tracking, extend=extend, is_launched=launched)
+    if not finished and directory.load_status().divergence:  # The same command would diverge again.
+        raise typer.Exit(_INCOMPLETE)
     if not finished:
         raise typer.Exit(stopped_exit_code)
     if not launched and is_incomplete(directory.load_status()):
