@@ -23,7 +23,7 @@ _BACKED_UP = (
     "checkpoints", "joint", "hourly", "fallback", "journal", "model", "tape", "tape.jsonl", "config.json", NAME,
     "status.json", "faults.jsonl", "rollback.json", "run-id", "epochs", "learner_ids.json",
     "shard.json", "evicted", "mirror.json", "quarantine.jsonl", "evaluated", "held-fragments",
-    "clock.json", "spike.json", "before-spike", "possible-learners", *MARKERS,
+    "clock.json", "spike.json", "before-spike", "possible-learners", "job.tar.gz", *MARKERS,
 )  # fmt: skip
 
 

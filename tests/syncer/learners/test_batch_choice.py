@@ -125,7 +125,7 @@ def test_first_checkpoint_and_the_tape_hold_the_position_after_the_shares_have_c
     run.at(8, lambda: run.preempt(1, 3, math.inf))
     run.at(20, lambda: run.preempt(0, 3, math.inf))
     run.run(until=25)
-    saved = latest_run(run.syncer._directory)
+    saved = latest_run(run.syncer.directory)
     history = History(set(), set(), incarnation=1).read(run.lines)
     assert saved.facts.outer_step == 0
     # Each learner trains one step of the recipe per second.
@@ -203,7 +203,7 @@ def test_resume_with_the_same_stated_size_keeps_the_batch(stated):
     if stated == 2:
         syncer.run_spec.recipe = RecipeBatch(2).accumulated(4)
     before = syncer.run_spec.recipe
-    BatchChoice(syncer.run_spec, syncer.shared_progress.recipe, syncer.ledger, syncer._tape, print)
+    BatchChoice(syncer.run_spec, syncer.shared_progress.recipe, syncer.ledger, syncer.tape, print)
     assert (syncer.run_spec.recipe, before.size) == (before, 8)
 
 
