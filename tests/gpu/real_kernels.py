@@ -1,7 +1,7 @@
 """Tests that need real CUDA kernels, which the emulator lacks. Only `make test-extra SUITE=gpu` collects this file."""
 
 import pytest
-from test_recipes import check_recipe
+from test_shared_gpu import check_recipe
 from test_training import check_two_learners
 
 
