@@ -165,7 +165,7 @@ UNTRAINED = {"is_untrained": True}
 def test_run_from_scratch_is_whitened_however_small_its_updates_are(model):
     run = Run(0.003, model=UNTRAINED | model).finished()
     merges = [merge for merge in run.merges if merge["participants"]]
-    assert {tuple(merge["damping"]) for merge in merges} == {(1, model.get("width", 64), True)}
+    assert {tuple(merge["damping"]) for merge in merges} == {(1, model.get("width", 64), True, 1)}
     assert set(run.factors) == {1}
     assert run.status.merges_damped == 0
     assert run.status.damping == f"{len(merges)} of {len(run.merges)} merges whitened"
