@@ -1,6 +1,6 @@
 """The limits of the commands' inputs, far above real use. Beyond them, a command would hang or run out of memory.
 
-They apply to what a user passes, not to what a run has stored. docs/support.md lists them.
+They apply to what a user passes, not to what a run has stored.
 """
 
 import errno

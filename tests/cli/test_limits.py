@@ -1,4 +1,4 @@
-"""Tests both sides of each limit of the inputs that docs/support.md states."""
+"""Tests both sides of each limit of the commands' inputs."""
 
 import json
 import os
