@@ -51,6 +51,7 @@ FORMATS = {
 MERGE_RULES = dict.fromkeys(RELEASES, "rms") | {"b697e99": "rda-per-tensor", "2546aff": "rda"}
 EXPORTS = json.loads((FIXTURES / "exports.json").read_text())
 WITHOUT_JOURNAL = "b697e99"
+FIRST_FORMAT_WITH_RECIPES = 14  # Since then, the learners divide the batch by default.
 
 
 def backed_up_files(run):
@@ -174,8 +175,9 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     assert (after.state, after.outer_step) == ("finished", after.total_steps)
     assert after.merges > before.merges
     assert min(row.loss for row in after.learners if row.loss) < min(row.loss for row in before.learners if row.loss)
+    batch_size = 4 if "recipe" in kind or FORMATS[release] >= FIRST_FORMAT_WITH_RECIPES else 8
     if kind.startswith("stream"):
-        check_planned_examples(after, NUM_STREAM_STEPS, batch_size=4 if "recipe" in kind else 8)
+        check_planned_examples(after, NUM_STREAM_STEPS, batch_size)
         (coverage,) = after.coverage
         assert coverage.dataset == before.coverage[0].dataset
         # After a kill, the steps that only some fragments have merged are trained again.
@@ -183,7 +185,7 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     elif release in BY_EPOCHS and not kind.startswith("steps"):
         assert [(one.num_trained, one.num_unread) for one in after.coverage] == [(1024, 0)]
     else:
-        check_planned_examples(after, NUM_STEPS, batch_size=8)
+        check_planned_examples(after, NUM_STEPS, batch_size)
     assert check_format(run.path) == RUN_FORMAT
     backup = contents(run.path / f"backup-format-{FORMATS[release]}")
     assert {path: backup.get(path) for path in original} == original

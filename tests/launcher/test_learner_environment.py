@@ -34,8 +34,9 @@ def project(tmp_path, monkeypatch):
     monkeypatch.setattr(learner, "Child", Mock())
     monkeypatch.setattr(supervisor, "StopChannel", Mock())
     monkeypatch.setattr(supervisor.Supervisor, "_start_syncer", lambda *_: "127.0.0.1:1")
-    for name in ("_watch", "stop_all", "_result", "_summarize"):
+    for name in ("_watch", "stop_all", "_summarize"):
         monkeypatch.setattr(supervisor.Supervisor, name, Mock())
+    monkeypatch.setattr(supervisor.Supervisor, "_result", Mock(return_value=Mock(failed_learners={})))
     monkeypatch.delenv("HF_DILOCO_TRANSPORT", raising=False)
     inherited = {"DISTRIBUTE_DATA": "0", "LOST_TIMEOUT_SECONDS": "2", "SYNCER_SECRET": "secret", "LEARNER_ID": "9"}
     for name, value in inherited.items():
