@@ -265,7 +265,8 @@ class DiLoCo:
             reason: Shown in the syncer's log.
         """
         if self._session is not None and not self._session.member.has_ended:
-            self._session.member.shutdown.leave(reason)
+            with self._session.corrections.keeping_loaded_weights():
+                self._session.member.shutdown.leave(reason)
 
     @uncompiled
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:

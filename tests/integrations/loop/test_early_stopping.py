@@ -141,6 +141,21 @@ def test_break_inside_an_explicit_block_saves_the_global_model(run, accelerator,
     assert_saved_global(run, script, tmp_path / "out")
 
 
+def test_leaving_an_explicit_block_keeps_the_weights_that_the_script_has_loaded(run, accelerator, peers):
+    script = Script(accelerator())
+    best = copy.deepcopy(script.model.state_dict())
+    (run := run(outer_lr=0.5)).thread.start()
+    objects = script.accelerator, script.model, script.optimizer, script.scheduler
+    options = {"plugin": DiLoCoPlugin(syncer="explicit:1", learner_id=0), "link": lambda: run.hub.connect(0)}
+    with DiLoCo(*objects, dataloader=script.loader, num_epochs=NUM_EPOCHS, **options) as diloco:
+        for batch in script.loader:
+            script.train_on(batch)
+            diloco.step()
+        script.model.load_state_dict(best)
+        diloco.leave()
+    torch.testing.assert_close(script.model.state_dict(), best, rtol=0, atol=0)
+
+
 @pytest.mark.parametrize(
     ("options", "num_steps", "is_early_stop"),
     [
@@ -192,8 +207,9 @@ def test_learner_that_leaves_before_the_others_may_save(run, accelerator, script
     assert (tmp_path / "out" / "model.safetensors").exists()
 
 
-def test_weights_that_the_script_has_loaded_are_a_valid_result(run, accelerator, peers, tmp_path):
-    train_epoch(script := Script(accelerator(run())))
+@pytest.mark.parametrize("settings", [{}, {"outer_lr": 0.5}], ids=["defaults", "merges change the weights"])
+def test_weights_that_the_script_has_loaded_are_a_valid_result(run, accelerator, peers, tmp_path, settings):
+    train_epoch(script := Script(accelerator(run(**settings))))
     best = copy.deepcopy(script.model.state_dict())
     train_epoch(script)
     script.model.load_state_dict(best)

@@ -4,6 +4,8 @@ Merges do not preserve a bound or a mask. But the final global parameters arrive
 then corrects those. The result reaches the syncer as an amendment. See :mod:`hf_diloco.syncer.learners.amendments`.
 """
 
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from typing import Any
 
 import torch
@@ -17,6 +19,7 @@ from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.saving.last_edits import LastEdits
 from hf_diloco.integrations.shared.saving.weight_edits import is_edit
 from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.model.stash import Backup
 from hf_diloco.learner.model.stored import is_plain, local_shard
 
 _EARLY_STEPS = (2, 3)  # the first step of a warm-up changes nothing
@@ -72,6 +75,19 @@ class Corrections:
             if has_changed.result():
                 self._corrected_steps.add(number)
                 self._edits.expect()
+
+    @contextmanager
+    def keeping_loaded_weights(self) -> Iterator[None]:
+        """Restore weights that the script has loaded after a block in which merges may change them."""
+        member = self._member
+        if not self.has_loaded_weights or member.has_ended:
+            yield
+            return
+        with closing(Backup(member.parameters.run_tensors)) as backup:
+            backup.take()
+            yield
+            if not member.holds_global:
+                backup.restore()
 
     def is_amendment_due(self) -> bool:
         """Return whether the syncer waits for :meth:`amend`. Call this on all ranks."""

@@ -365,8 +365,13 @@ class AttachedTraining:
     def leave(self, *, permanently: bool, loads_global: bool = False) -> None:
         """Send the unmerged steps and disconnect, unless the run has ended.
 
-        With ``loads_global``, a script that has stopped early continues with the global model.
+        With ``loads_global``, a script that has stopped early continues with the global model, unless it has loaded
+        weights of its own choice.
         """
+        with self.session.corrections.keeping_loaded_weights():
+            self._leave(permanently=permanently, loads_global=loads_global)
+
+    def _leave(self, *, permanently: bool, loads_global: bool) -> None:
         self.end_batch()
         self.amend()
         if not self.is_open:
