@@ -24,6 +24,14 @@ def test_learner_memory_benchmark_runs(tmp_path):
     assert figures(output, "^# merges")[0] >= 9  # one for each fragment of this model
 
 
+def test_remote_export_benchmark_runs(tmp_path):
+    output = run_benchmark("remote_export.py --gigabytes 0.05", tmp_path, may_miss_target=True)
+    assert figures(output, "A learner's download of # GB")[0] == 0.05
+    (seconds,) = figures(output, "The export: # s")
+    parts = figures(output, "writing: # s; downloading and checking: # s")
+    assert 0 < seconds == pytest.approx(sum(parts), abs=0.2)
+
+
 def test_disk_writes_benchmark_runs(tmp_path):
     output = run_benchmark("disk_writes.py --layers 2 --width 64 --step-seconds 2", tmp_path)
     pattern = "current: # MB per step, .* # lagging downloads; recovery of # merges with # lost"

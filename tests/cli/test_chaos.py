@@ -46,7 +46,7 @@ def test_sharded_run_survives_kills(tmp_path: Path) -> None:
     settings = ("--num-learners", 2, "--syncer-shards", 2, "--num-fragments", 4, "--checkpoint-every-seconds", 3)
     faults = ("--kinds", ",".join(kinds), "--minutes", 0.4, "--every-seconds", 6, "--seed", 131, "--no-compare")
     command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--run-dir", tmp_path / "chaos", *settings, *faults]
-    script = [TRAIN, "--slow", "--mixed", "--steps", 300]
+    script = [TRAIN, "--slow", "--mixed", "--steps", 600]  # at least 60 s, so that the run outlasts the 24 s of faults
     process = Process([*command, *script], tmp_path / "output.txt", directory=tmp_path, forks=True)
     assert process.wait() == 0, process.tail(20_000)
     report = json.loads((tmp_path / "chaos" / "report.json").read_text())
