@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 from made_up_run import MadeUpRun
 
+from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.step_scale import Segment, StepScale
 from hf_diloco.protocol.syncer.faults.loss_spikes import Spike
@@ -67,6 +68,33 @@ def test_step_names_its_latest_checkpoint_with_all_fragments(run):
         assert saved.facts.outer_step == outer_step
         fragment_path(saved.checkpoint.path, 1).unlink()
     assert named_fallback(run.directory) == 1
+
+
+def run_with_lead(path, lead, outer_steps):
+    """Return the directory of a run whose steps are ahead of the numbers of its checkpoints."""
+    run, scale = MadeUpRun(path, keep_checkpoints=4, sync_every=3), StepScale((Segment(1, 1.0 + lead, 1.0),))
+    for outer_step in outer_steps:
+        run.merge(outer_step - run.step)
+        run.saver.begin(replace(run.facts(), scale=scale))
+        run.saver.result(wait=True)
+    run.tape.close()
+    return run.directory
+
+
+@pytest.mark.parametrize("lead", [-1, 1, 3])
+def test_number_in_the_name_of_a_checkpoint_selects_it(tmp_path, caplog, lead):
+    directory = run_with_lead(tmp_path, lead, [10, 25])
+    assert run_at_step(directory, 25).step == run_at_step(directory, 25 + lead).step == 25 + lead
+    assert caplog.text.count(f"step-00000025 is used, which holds step {25 + lead}") == 1
+
+
+def test_step_takes_precedence_over_the_number_in_a_name(tmp_path):
+    assert run_at_step(run_with_lead(tmp_path, 1, [24, 25]), 25).step == 25
+
+
+def test_number_that_is_far_from_the_step_of_its_checkpoint_is_refused(tmp_path):
+    with pytest.raises(ConfigError, match=r"step-00000025 holds step 29\. Available steps: 14, 29"):
+        run_at_step(run_with_lead(tmp_path, 4, [10, 25]), 25)
 
 
 @pytest.mark.parametrize(("max_step", "expected"), [(8, 4), (9, 9)])

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import logging
 import time
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
@@ -20,9 +21,10 @@ from hf_diloco.data.leases.state import DataState
 from hf_diloco.data.overlap.sample import TrainedSample
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.protocol.ancestry import Ancestry
+from hf_diloco.protocol.learner.position import TOLERATED_STEPS
 from hf_diloco.protocol.messages import Version, WeightsId
 from hf_diloco.protocol.recipe_batch import RecipeBatch
-from hf_diloco.protocol.schedule import NO_RATE_LIMIT
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, NO_RATE_LIMIT
 from hf_diloco.protocol.shard_messages import FragmentInfo
 from hf_diloco.protocol.shards import owner_of
 from hf_diloco.protocol.sites import SiteSteps
@@ -69,6 +71,8 @@ from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.run_totals import DampingTotals, FormatCounts, Workload
 from hf_diloco.storage.tape import read_events
 from hf_diloco.storage.tape_parts import is_intact, tape_exists
+
+logger = logging.getLogger(__name__)
 
 # Smaller auxiliary state is written again, so that each checkpoint has an independent copy.
 _LINK_FROM_BYTES = 64 << 20
@@ -412,10 +416,32 @@ def run_at_step(directory: RunDirectory, step: int, digest: str | None = None) -
             "`hf-diloco status` names the best models that the run has now."
         )
     paths = {name: path for name, (_, path) in named_checkpoints(directory).items()}
+    if step not in paths and (path := _checkpoint_with_number(directory, step)):
+        paths[step] = path
     if step not in paths:
         available = f"Available steps: {', '.join(map(str, sorted(paths)))}" if paths else "It is empty"
         raise ConfigError(f"{directory.checkpoints} has no checkpoint for step {step}. {available}.")
     return SavedRun.from_checkpoint(load_checkpoint(prefer_evaluated(directory, paths[step])))
+
+
+def _checkpoint_with_number(directory: RunDirectory, number: int) -> Path | None:
+    """Return the checkpoint whose directory has a number, which is a global step and can differ from the recipe's.
+
+    Raises:
+        ConfigError: The two differ so much that the user may have meant either.
+    """
+    path = all_checkpoints(directory).get(number)
+    if path is None:
+        return None
+    step = stored_scale(directory).step(number)
+    if abs(step - number) > max(TOLERATED_STEPS, LENGTH_TOLERANCE * number):
+        available = ", ".join(map(str, sorted(named_checkpoints(directory))))
+        raise ConfigError(
+            f"{directory.checkpoints} has no checkpoint for step {number}. Despite its name, {path.name} holds step "
+            f"{step}. Available steps: {available}."
+        )
+    logger.warning("There is no checkpoint for step %d, so %s is used, which holds step %d.", number, path.name, step)
+    return path
 
 
 def archive_newer_checkpoints(

@@ -29,16 +29,18 @@ def branch(
         raise ConfigError(f"{parent.path} is not a run directory: it has no event tape ({parent.tape.name}).")
 
     from hf_diloco.storage.evaluated import ambiguity_warning  # these load torch, which takes seconds
+    from hf_diloco.storage.rollback import stored_scale
     from hf_diloco.syncer.history.branching import create_branch
     from hf_diloco.syncer.status.accounting import Account
 
     saved = create_branch(parent, new_run_dir, at, weights)
-    if weights is None and (warning := ambiguity_warning(parent, saved.facts.outer_step, at)):
+    step = stored_scale(parent).step(saved.facts.outer_step)
+    if weights is None and (warning := ambiguity_warning(parent, saved.facts.outer_step, step)):
         typer.echo(f"Warning: {warning}", err=True)
     where = f"--run-dir {shlex.quote(str(new_run_dir))}"
     unit = saved.run_spec.length.unit.given
     length = f"{unit.value} {unit.name}"
-    typer.echo(f"Created {new_run_dir} from step {at:,} of {run_dir}. Give its learners their own output directory.")
+    typer.echo(f"Created {new_run_dir} from step {step:,} of {run_dir}. Give its learners their own output directory.")
     if unit is Unit.TOKENS:
         num_merged = sum(Account(**stored).tokens_merged for stored in saved.facts.accounts)
         typer.echo(f"It has trained {num_merged} tokens. Add those that it should train from here to get TOKENS.")

@@ -46,6 +46,7 @@ def export(
     _check_outside(directory, out)
     _check_replaceable(out, force)
 
+    from hf_diloco.storage.rollback import stored_scale
     from hf_diloco.storage.saved_run import latest_run, run_at_step
     from hf_diloco.syncer.export.model_card import add_selection
     from hf_diloco.syncer.export.model_directory import export_checkpoint
@@ -64,8 +65,8 @@ def export(
         step = found.facts.scale.step(outer_step)
     else:
         notice = export_checkpoint(found, out)
-        add_selection(out, directory.load_status(), checkpoint, weights)
-        step, lack = checkpoint, None
+        step, lack = stored_scale(directory).step(found.facts.outer_step), None
+        add_selection(out, directory.load_status(), step, weights)
     if notice:
         typer.echo(f"Warning: {notice}", err=True)
     typer.echo(f"Exported the model at step {step} to {out}")
