@@ -32,6 +32,7 @@ from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback
 from hf_diloco import DiLoCoCallback, DiLoCoPlugin
 from hf_diloco.data import tokens
 from hf_diloco.integrations.trainer.accumulation import DividedLoss
+from hf_diloco.integrations.trainer.adapter import TrainerAdapter
 from hf_diloco.integrations.trainer.data import TrainerData
 
 MOST_SHARE = 0.02
@@ -72,15 +73,21 @@ class StepClock(TrainerCallback):
 
 
 def time_hook(callback: Timed) -> None:
-    """Patch the token-counting forward hook so that its run time is added to ``callback.hook_seconds``."""
-    inner = tokens.TokenCounter._before_forward
+    """Add the time for counting tokens and for exchanging updates to ``callback.hook_seconds``."""
+    inner, record_step = tokens.TokenCounter._before_forward, TrainerAdapter._record_step
 
     def before_forward(self: tokens.TokenCounter, *args: Any) -> None:
         started = time.perf_counter()
         inner(self, *args)
         callback.hook_seconds += time.perf_counter() - started
 
+    def timed_record_step(self: TrainerAdapter) -> None:
+        started = time.perf_counter()
+        record_step(self)
+        callback.hook_seconds += time.perf_counter() - started
+
     tokens.TokenCounter._before_forward = before_forward  # type: ignore[method-assign]
+    TrainerAdapter._record_step = timed_record_step  # type: ignore[method-assign]
 
 
 def time_division(callback: Timed) -> None:

@@ -3,7 +3,7 @@
 import math
 
 import pytest
-from observed_script import BATCH_SIZE, Observer, adapter, make_trainer
+from observed_script import BATCH_SIZE, adapter, make_trainer
 from support.children import wait_until
 from transformers import TrainerCallback
 from two_ways import intended, under_learners
@@ -25,6 +25,7 @@ def one_learner_diverges(worker):
         """A callback that gives learner 1 NaN gradients and pauses learner 0 until the syncer rejects an update."""
 
         def on_pre_optimizer_step(self, args, state, control, model=None, **kwargs):
+            epochs.append(state.epoch)
             if worker.index == 1:
                 worker.wait("stepped")
                 for parameter in model.parameters():
@@ -38,18 +39,18 @@ def one_learner_diverges(worker):
                 tape = worker.path / "run" / "tape.jsonl"
                 wait_until(lambda: any(line["kind"] == "refusal" for line in read_tape(tape)), "a rejected update")
 
-    observer = Observer()
-    trainer = make_trainer(worker, observer, Diverge(), size=SIZE, num_train_epochs=1)
+    epochs = []  # before each trained step, and at the end
+    trainer = make_trainer(worker, Diverge(), size=SIZE, num_train_epochs=1)
     worker.attach(trainer)
     try:
         trainer.train()
     except LearnerEvictedError:  # the syncer gives up on learner 1 unless learner 0 finishes the epoch first
         assert worker.index == 1
-    return [epoch for epoch, _ in observer.record["rates"]]
+    return [*epochs, trainer.state.epoch]
 
 
 def test_rejected_steps_do_not_advance_the_epoch(tmp_path):
     epochs = under_learners(tmp_path, one_learner_diverges)[0]
     intended("Repeated examples")
-    assert all(epoch <= step * BATCH_SIZE / SIZE for step, epoch in enumerate(epochs, 1))
+    assert all(epoch <= step * BATCH_SIZE / SIZE for step, epoch in enumerate(epochs))
     assert epochs[-1] == 1

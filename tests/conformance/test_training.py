@@ -118,7 +118,8 @@ def check_rates(found, expected, options):
 def check_files(found, expected):
     intended("Output directory")
     results = {name for name in os.listdir(expected) if not name.startswith("checkpoint-")}
-    assert set(os.listdir(found)) - {"learner-0", "learner-1", RECORD} == results
+    checkpoints = sorted(set(os.listdir(expected)) - results, key=lambda name: int(name.rpartition("-")[2]))
+    assert set(os.listdir(found)) - {"learner-0", "learner-1", RECORD} == results | set(checkpoints[-1:])
     assert checkpoint_files(found / "learner-0") == checkpoint_files(expected)
 
 

@@ -181,7 +181,7 @@ class Script:
         member.shutdown.evaluate = partial(self._evaluate, member, model)
         self._on_joined(member, model, saved.get("marks", []))
         args = SimpleNamespace(output_dir=self.output_dir, should_save=True)
-        protect_checkpoints(SimpleNamespace(state=state, args=args), member)
+        protect_checkpoints(SimpleNamespace(state=state, args=args), member, state.global_step)
         try:
             with saving_on_failure(member, partial(self._save, member, model, state)):
                 self._train(member, model, state)

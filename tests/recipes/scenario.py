@@ -29,7 +29,6 @@ class Recipe:
         rate_source: Whether a script has a scheduler, or sets its rate from `recipe_step`, its own count or the epoch.
         token_budget: The most tokens in a batch, or 0 for batches of one size. `batch_size` is then about the mean.
         best_after: The steps in the model with the lowest held-out loss, or 0 if Trainer selects no best model.
-        phase_step: The exact step for which a Trainer's callback waits, or 0 for none.
         compares_examples: Whether the loss has a term over the whole batch, so that learners must not divide it.
     """
 
@@ -49,7 +48,6 @@ class Recipe:
     rate_source: Literal["scheduler", "recipe_step", "own count", "epoch"] = "scheduler"
     token_budget: int = 0
     best_after: int = 0
-    phase_step: int = 0
     peak_rate: float = PEAK_RATE
     compares_examples: bool = False
 
@@ -114,7 +112,6 @@ def draw_scenario(seed: int) -> Scenario:
     recipe = _draw_loop(random.Random(f"{seed} loop"), recipe)
     if event != "lost_run":
         recipe = _draw_selection(random.Random(f"{seed} selection"), recipe)
-    recipe = dataclasses.replace(recipe, phase_step=random.Random(f"{seed} phase").choice([0, 3, 3, 8, 17, 27]))
     if recipe.loss not in ("sft", "dpo") and random.Random(f"{seed} coupling").random() < 0.25:
         recipe = dataclasses.replace(recipe, compares_examples=True)
     if recipe.token_budget and event == "failed_attempt":

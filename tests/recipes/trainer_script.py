@@ -1,6 +1,5 @@
 """A Trainer script that takes only `recipe_step` from hf-diloco."""
 
-import copy
 import itertools
 from typing import Any
 
@@ -31,27 +30,12 @@ class Curriculum(TrainerCallback):
     def on_step_begin(self, args, state, control, **kwargs):
         self._is_set_up |= state.global_step == 0
         assert self._is_set_up
+
+    def on_pre_optimizer_step(self, args, state, control, **kwargs):
         step = state.global_step
         # Reading the run's step would explain the changes of a rate that is set by hand.
         run_step = recipe_step(step) if self._attempt.recipe.rate_source == "scheduler" else step
-        # A copy is a plain integer, so the checks' comparisons do not count as this callback's.
-        self._attempt.stage = Stage(copy.copy(step), step / state.max_steps, run_step)
-
-
-class ExactStep(TrainerCallback):
-    """Begins a phase when the count equals a step, or has begun it already in the checkpoint that it resumes from."""
-
-    def __init__(self, attempt: Attempt, checkpoint: str | None) -> None:
-        self._attempt = attempt
-        self._step = attempt.recipe.phase_step
-        self._is_in_phase = checkpoint is not None and int(checkpoint.rpartition("-")[2]) > self._step
-
-    def on_step_begin(self, args, state, control, **kwargs):
-        if state.global_step in (0, self._step):
-            self._is_in_phase = state.global_step == self._step
-        # `Curriculum` has recorded Trainer's own count.
-        is_due = self._attempt.stage.own_step >= self._step
-        self._attempt.num_steps_out_of_phase += is_due != self._is_in_phase
+        self._attempt.stage = Stage(step, step / state.max_steps, run_step)
 
 
 class Decay(TrainerCallback):
@@ -105,8 +89,6 @@ def main(attempt: Attempt) -> None:
         best_model.evaluate_marks(trainer, attempt)
         checkpoint = checkpoint if recipe.save_steps else None  # some scripts save only in order to select
     trainer.add_callback(Curriculum(attempt, resumes=checkpoint is not None))
-    if recipe.phase_step:
-        trainer.add_callback(ExactStep(attempt, checkpoint))
     if recipe.rate_source != "scheduler":
         trainer.add_callback(Decay(recipe))
     trainer.remove_callback(PrinterCallback)

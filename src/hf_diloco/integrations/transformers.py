@@ -140,10 +140,10 @@ class DiLoCoCallback(TrainerCallback):
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         """Send local updates to the syncer and apply any global updates that have arrived."""
-        was_skipped = getattr(kwargs.get("optimizer"), "step_was_skipped", False)
         if adapter := self._adapter(state):
-            adapter.after_step(was_skipped=was_skipped)
+            adapter.after_step()
         else:
+            was_skipped = getattr(kwargs.get("optimizer"), "step_was_skipped", False)
             self._foreign.after_step(state, control, was_skipped=was_skipped)
 
     def on_substep_end(

@@ -7,19 +7,14 @@ from types import SimpleNamespace
 import pytest
 import torch
 from safetensors.torch import load_file
-from support.run_positions import position_at
 from test_distributed_data import batches, learner, table
-from trainers import adapter, make_trainer
+from trainers import adapter
 from transformers import ProgressCallback, TrainerCallback, TrainerState
 
 from hf_diloco import recipe_step
 from hf_diloco.errors import UnsupportedError
-from hf_diloco.integrations.trainer.adapter import _set_length
 from hf_diloco.integrations.trainer.callbacks.step_warnings import StepWarnings
 from hf_diloco.integrations.trainer.console import Console
-from hf_diloco.integrations.trainer.steps import num_steps_to_skip
-from hf_diloco.protocol.length import Unit
-from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.progress.recipe import Recipe
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
@@ -48,10 +43,8 @@ def test_trainer_without_a_checkpoint_continues_the_count_after_its_first_step(r
     second.train(trainer)
 
     steps, lengths, recipe_steps = zip(*seen.results, strict=True)
-    assert steps[0] == 1
+    assert (steps, set(lengths)) == ((1, *range(10, 17)), {16})
     assert recipe_steps[:7] == tuple(range(9, 16))
-    shares = [step / length for step, length in zip(steps, lengths, strict=True)]
-    assert shares[1:] == pytest.approx([step / 16 for step in range(10, 17)], abs=0.03)
     *logs, summary = trainer.state.log_history
     assert logs[0]["step"] == steps[1] - 1 > 8
     assert [log["loss"] for log in logs] == [3] * 8
@@ -59,28 +52,32 @@ def test_trainer_without_a_checkpoint_continues_the_count_after_its_first_step(r
     assert recipe_step(-1) == -1
 
 
-@pytest.mark.parametrize("run_step", [38, 40])
-def test_length_and_fractional_intervals_of_a_late_learner_refer_to_the_whole_run(tmp_path, run_step):
-    trainer = make_trainer(tmp_path, max_steps=100, eval_strategy="steps", eval_steps=0.1)
-    schedule = Schedule(progress=0.8, progress_per_step=0.02, recipe_steps=100)
-    position = position_at(schedule, unit=Unit.RECIPE_STEPS, length=100)
-    joined = SimpleNamespace(schedule=schedule)
-    member = SimpleNamespace(learner=joined, feed=None, position=position, num_missed_steps=run_step)
-    member.has_peers = lambda: True
-    _set_length(trainer, member, num_steps_to_skip(member, 0, has_epoch_limit=False))
-    assert (trainer.state.max_steps, trainer.state.eval_steps) == (100, 10)
+@pytest.mark.parametrize(("unit", "length"), [("max_steps", 8), ("num_train_epochs", 1)])
+def test_length_and_fractional_intervals_of_a_late_learner_refer_to_the_whole_run(run, unit, length):
+    class AtStart(TrainerCallback):
+        def on_train_begin(self, args, state, control, **kwargs):
+            self.seen = state.max_steps, state.eval_steps
+
+    first = run(recipe_learners=1)
+    first.train(learner(first, 0, table(32), **{unit: length}))
+    second = run(recipe_learners=1, may_extend=True)
+    trainer = learner(second, 0, table(32), eval_strategy="steps", eval_steps=0.25, **{unit: 2 * length})
+    trainer.add_callback(at_start := AtStart())
+    second.train(trainer)
+    assert at_start.seen == (16, 4)
 
 
 @pytest.mark.parametrize(("before", "after", "share"), [(2, 8, 1), (1, 4, 1), (4, 2, 1), (2, 8, 0.5)])
 def test_changed_accumulation_trains_the_batches_that_it_trains_alone(run, caplog, monkeypatch, before, after, share):
     def with_ramp(learner_id):
-        def ramp(state):
-            if recipe_step(state.global_step) >= 4 and len(batches(trainer)) >= 4 * before:
-                trainer.args.gradient_accumulation_steps = after
+        class Ramp(TrainerCallback):
+            def on_optimizer_step(self, args, state, control, **kwargs):
+                if len(batches(trainer)) >= 4 * before:
+                    args.gradient_accumulation_steps = after
 
         arguments = {"max_steps": 10, "per_device_train_batch_size": 1, "gradient_accumulation_steps": before}
         trainer = learner(run, learner_id, table(256), **arguments)
-        AfterStep(trainer, ramp)
+        trainer.add_callback(Ramp())
         return trainer
 
     adapt = Recipe.adapt
@@ -90,7 +87,7 @@ def test_changed_accumulation_trains_the_batches_that_it_trains_alone(run, caplo
     plain.train()
     run.train(joined)
     assert batches(joined) == batches(plain)
-    assert joined.state.global_step == 10 / share
+    assert joined.state.global_step == 10
     assert caplog.text.count(f"changed gradient_accumulation_steps from {before} to {after}") == 1
 
 
@@ -108,8 +105,7 @@ def test_private_callback_of_a_library_draws_no_warning(name, module, is_named, 
         state=TrainerState(),
         callback_handler=SimpleNamespace(callbacks=[callback]),
     )
-    member = SimpleNamespace(num_missed_steps=5, parameters=SimpleNamespace(trainable={}))
-    StepWarnings(trainer, member, SimpleNamespace(is_done=True, doubtful_callbacks=[name])).after_step()
+    StepWarnings(trainer, None, skips_steps=True).after_step()
     assert [f"({name})" in message for message in caplog.messages] == ([True] if is_named else [])
 
 

@@ -49,11 +49,16 @@ class Gradients(TrainerCallback):
         self.values.append(model.terms.grad.clone())
 
 
-class LogsEveryStep(TrainerCallback):
-    """Logs each of the learner's own steps, whereas `logging_steps` counts those of the recipe."""
+class Losses(TrainerCallback):
+    """Takes the loss of each trained step out of the sum that Trainer would log."""
 
-    def on_step_end(self, args, state, control, **kwargs):
-        control.should_log = True
+    def __init__(self, trainer):
+        self.values, self._trainer = [], trainer
+        trainer.add_callback(self)
+
+    def on_optimizer_step(self, *args, **kwargs):
+        self.values.append(self._trainer._tr_loss.item())
+        self._trainer._tr_loss.zero_()
 
 
 @pytest.fixture
@@ -71,12 +76,13 @@ def train(run, tmp_path, monkeypatch):
             gradient_accumulation_steps=ACCUMULATION,
             learning_rate=1e-6,
             max_grad_norm=0,
-            logging_steps=1,
+            logging_strategy="no",
             save_strategy="no",
             train_sampling_strategy="sequential",
             report_to=[],
         )
         trainer = kind(TwoTerms(extra), args, train_dataset=rows, callbacks=[gradients := Gradients()])
+        losses = Losses(trainer)
         if mean_batches is None:
             trainer.train()
         else:
@@ -84,9 +90,8 @@ def train(run, tmp_path, monkeypatch):
             monkeypatch.setattr(Recipe, "adapt", lambda self, who, schedule: schedule._replace(batch_share=share))
             divided = run(recipe_learners=1, num_fragments=1)
             DiLoCoCallback(plugin(0), link=lambda: divided.hub.connect(0)).attach(trainer)
-            trainer.add_callback(LogsEveryStep())
             divided.train(trainer)
-        return [entry["loss"] for entry in trainer.state.log_history if "loss" in entry], torch.stack(gradients.values)
+        return losses.values, torch.stack(gradients.values)
 
     return train
 

@@ -52,7 +52,7 @@ def test_overflowing_norm_clips_the_gradients_to_zero(tmp_path):
     run, norms = Run(tmp_path, expected_learners=4, start_timeout_seconds=0), Norms()
     trainer = run.trainer(0, norms, max_steps=3, max_grad_norm=0.01)
     weight = next(trainer.model.parameters())
-    weight.register_hook(lambda gradient: gradient + (1e25 if trainer.state.global_step == 1 else 0))
+    weight.register_hook(lambda gradient: gradient + (1e25 if len(norms.clipped) == 1 else 0))
     # Before release 1.16, Accelerate passes any limit to PyTorch.
     trainer._clip_grad_norm = lambda model: clip_grad_norm_(model.parameters(), trainer.args.max_grad_norm)
     try:

@@ -58,7 +58,7 @@ def test_status_and_commands_count_the_steps_of_the_recipe(run, tmp_path, capsys
     first = run(recipe_learners=2, eval_every=12)
     first.train(trainer := first.trainer(0, max_steps=20))
     status, final = first.directory.load_status(), latest_run(first.directory)
-    assert (steps(status), final.step, trainer.state.global_step) == ("step 20 of 20", 20, 40)
+    assert (steps(status), final.step, trainer.state.global_step) == ("step 20 of 20", 20, 20)
     assert min(status.step_scale.step(outer_step) for outer_step, _ in status.evaluations) >= 12 - 3
     assert int(evaluation_line(status).rpartition("at step ")[2]) <= 22
 

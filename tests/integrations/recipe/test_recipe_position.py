@@ -36,18 +36,18 @@ def test_auto_find_batch_size_trains_the_examples_that_it_trains_alone(run):
 def test_status_shows_the_steps_of_the_recipe(run, length):
     run = run(recipe_learners=2)
     run.train(trainer := learner(run, 0, table(16), **length))
-    assert trainer.state.global_step == 12
+    assert (len(batches(trainer)), trainer.state.global_step) == (12, 6)
     assert steps(run.directory.load_status()) == "step 6 of 6"
 
 
 def test_new_run_continues_a_checkpoint_at_the_step_of_its_recipe(run):
     lost = run("lost", recipe_learners=2)
     lost.train(first := learner(lost, 0, table(200), max_steps=6, save_strategy="steps", save_steps=4))
-    checkpoint = f"{first.args.output_dir}/checkpoint-4"
+    checkpoint = f"{first.args.output_dir}/checkpoint-4"  # The count leads the run by a step.
 
     new = run("new", recipe_learners=2)
     new.train(second := learner(new, 0, table(200), max_steps=6), resume_from_checkpoint=checkpoint)
-    assert batches(second) == batches(first)[4:]
+    assert batches(second) == batches(first)[6:]
     assert second.recorder.first_rate == first.recorder.rates[3]
 
     other = run("other", recipe_learners=1)
@@ -57,7 +57,7 @@ def test_new_run_continues_a_checkpoint_at_the_step_of_its_recipe(run):
 
     stated = run("stated", recipe_learners=1, recipe_batch_size=4)
     stated.train(fourth := learner(stated, 0, table(200), max_steps=6), resume_from_checkpoint=checkpoint)
-    assert len(batches(fourth)) == 4
+    assert len(batches(fourth)) == 3
 
 
 def test_branch_names_the_step_of_the_recipe_and_continues_from_it_with_a_stated_batch(run, tmp_path, capsys):

@@ -80,7 +80,7 @@ def test_global_model_is_saved_and_uploaded_once_if_learner_0_leaves(run, hub, a
     assert hub.repositories == {name} == {repository}
     for found in (uploaded, weights(run.path / "out"), weights(run.path / "out" / "learner-2")):
         assert_same(found, weights(run.directory.model))
-    assert not list((run.path / "out").glob("checkpoint-*"))
+    assert [path.name for path in (run.path / "out").glob("checkpoint-*")] == ["checkpoint-6"]
 
 
 def test_stale_model_files_are_removed(tmp_path, scripted):

@@ -3,13 +3,13 @@
 No other module writes Trainer's counters or its ``control``. The helpers in ``TrainerSession`` return values instead.
 """
 
-import copy
 import sys
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from enum import Enum, auto
 from functools import partial
+from pathlib import Path
 from typing import Any, NoReturn, cast
 
 from transformers import Trainer, TrainerCallback, TrainerControl
@@ -17,13 +17,13 @@ from transformers.trainer_callback import DefaultFlowCallback
 from transformers.trainer_utils import IntervalStrategy, SaveStrategy
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.errors import IncompleteResultError, UnsupportedError
+from hf_diloco.errors import DiLoCoError, IncompleteResultError, UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks, Override, temporarily
 from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
 from hf_diloco.integrations.shared.saving.missed_training import MissedTraining
 from hf_diloco.integrations.shared.saving.rescue import saving_on_failure
-from hf_diloco.integrations.trainer.callbacks.missed_steps import MissedSteps, acts_on_steps
+from hf_diloco.integrations.trainer import steps
 from hf_diloco.integrations.trainer.console import Console
 from hf_diloco.integrations.trainer.data import UnboundedEpochs, may_run_out_unevenly, trainer_source
 from hf_diloco.integrations.trainer.evaluation import OF_GLOBAL_MODEL, EvaluationAborted, Evaluations
@@ -36,18 +36,18 @@ from hf_diloco.integrations.trainer.saving.checkpoints import (
     saved_position,
 )
 from hf_diloco.integrations.trainer.saving.directories import use_learner_directory
+from hf_diloco.integrations.trainer.saving.last_checkpoint import publish_checkpoint
 from hf_diloco.integrations.trainer.saving.outputs import Outputs
 from hf_diloco.integrations.trainer.saving.user_files import claim_directory, unlink_checkpoints
 from hf_diloco.integrations.trainer.sequence_parallel import check_sequence_parallelism
 from hf_diloco.integrations.trainer.session import TrainerSession, describe_script, prepare_arguments
 from hf_diloco.integrations.trainer.stack import serves
-from hf_diloco.integrations.trainer.steps import max_steps, num_empty_steps, steps_in_whole_run
 from hf_diloco.libraries import TESTED_VERSIONS, check_call
 from hf_diloco.links.base import LearnerLink
 
 # Each with the step by whose `on_step_end` Trainer has called it.
 _ESSENTIAL_PATCHES = {"get_batch_samples": 1, "_maybe_log_save_evaluate": 2}
-_UNTRAINED = "num_untrained_steps"  # In a checkpoint's position, the steps of its count that have read no data.
+_UNTRAINED = "num_untrained_steps"  # In a checkpoint's position, its count less the steps that have read data.
 
 
 class Decision(Enum):
@@ -135,13 +135,18 @@ class TrainerAdapter:
         member.shutdown.evaluate = partial(TrainerAdapter._evaluate_for_syncer, weakref.proxy(self))
         check_sequence_parallelism(trainer, is_distributed=member.feed is not None)
         claim_directory(trainer.args, member.learner.ancestry.run_id)
-        protect_checkpoints(trainer, member)
+        first_step = steps.first_step(member, state.global_step, has_epoch_limit=not self._num_epochs)
+        protect_checkpoints(trainer, member, first_step)
         self._evaluations.begin(member)
         forget_rolled_back(saved_position(state), member, objects.get("optimizer"))
-        self._session = TrainerSession(trainer, member, dataloader, self._hooks, ends_epochs=bool(self._num_epochs))
+        self._session = TrainerSession(
+            trainer, member, dataloader, self._hooks, first_step=first_step, ends_epochs=bool(self._num_epochs)
+        )
         self.member = member
         self._wrap_step(dataloader)
-        _set_length(trainer, member, self._session.num_to_skip)
+        state.max_steps = steps.first_max_steps(member, state, first_step)
+        if member.position.has_script_length and not member.position.has_fixed_steps:
+            state.compute_steps(trainer.args, state.max_steps)  # Intervals may be fractions of the run.
         if self._session.epochs:
             state.epoch = self._session.epochs.epoch
         if state.global_step:
@@ -149,10 +154,13 @@ class TrainerAdapter:
         self._console.begin(trainer, member.position.share_of_steps, member.position.num_run_steps)
         put_first(trainer, cast(TrainerCallback, callback()))
         self._outputs = Outputs.begin(trainer, member.learner.run_key, missed)
+        if self._session.repeated_start:
+            self._session.repeated_start.before("on_train_begin")
 
     def _wrap_step(self, dataloader: Any) -> None:
         trainer, handler, wrap = self.trainer, self.trainer.callback_handler, self._hooks.override
         wrap(trainer, "training_step", self._training_step)
+        wrap(handler, "call_event", self._call_event)
         wrap(handler, "on_step_end", self._on_step_end)
         wrap(handler, "on_train_end", self._on_train_end)
         if self._session.data or may_run_out_unevenly(trainer, dataloader):
@@ -164,23 +172,37 @@ class TrainerAdapter:
         if self._session.epochs:
             wrap(handler, "on_epoch_begin", self._on_epoch_begin)
             wrap(handler, "on_epoch_end", lambda original, args, state, control: control)
-        if self._session.missed_steps:
-            wrap(handler, "call_event", partial(_call_event, self._session.missed_steps))
 
     # --------------------------------------------------------------------------------------- a step, in Trainer's order
 
     def _run_own_epochs(self, num_trained: int, original: Callable[..., Any], *, epoch: int, **kwargs: Any) -> None:
         """Resume undistributed data after the steps that were really trained on it, and not at Trainer's count."""
-        trainer, is_first = self.trainer, epoch == kwargs["epochs_trained"]
+        trainer, counted_epoch = self.trainer, kwargs["epochs_trained"]
         first_epoch, num_steps = divmod(num_trained, kwargs["num_update_steps_per_epoch"])
         num_batches = 0 if trainer.args.ignore_data_skip else num_steps * trainer.args.gradient_accumulation_steps
         kwargs |= {"epochs_trained": first_epoch, "steps_trained_in_current_epoch": num_batches}
-        for earlier_epoch in range(first_epoch, epoch) if is_first else ():  # Trainer's loop has left these out.
+        left_out = range(first_epoch, epoch) if epoch == counted_epoch else ()  # by Trainer's loop
+        for earlier_epoch in left_out:
             original(epoch=earlier_epoch, **kwargs)
             if trainer.control.should_training_stop:
                 return
             self._send("on_epoch_begin")
-        original(epoch=epoch, **kwargs)
+        original(epoch=epoch + max(first_epoch - counted_epoch, 0), **kwargs)
+
+    def _call_event(self, original: Callable[..., Any], event: str, *args: Any, **kwargs: Any) -> Any:
+        session = self._session
+        if event == "on_step_begin" and session.is_holding:  # The callbacks have seen this step begin.
+            return self.trainer.control
+        if (start := session.repeated_start) is None:
+            return original(event, *args, **kwargs)
+        start.undo()  # Trainer was in the middle of `on_train_begin` when this method was installed.
+        if event != "on_step_begin":
+            return original(event, *args, **kwargs)
+        session.repeated_start = None
+        start.before(event)
+        control = original(event, *args, **kwargs)
+        start.undo()
+        return control
 
     def _on_epoch_begin(self, original: Callable[..., Any], *_: Any) -> TrainerControl:
         assert self._session.unused_pass is not None
@@ -204,6 +226,10 @@ class TrainerAdapter:
         if not batches:  # The run has ended while `Membership.next_batch` waited for data.
             self.trainer.control.should_training_stop = True
             self._watch_last_events()
+            if session.num_steps and session.member.holds_global and session.member.position.shares_steps:
+                state = self.trainer.state
+                state.max_steps = steps.final_step(session.member.position, state.global_step)
+                session.num_empty_steps = state.max_steps - state.global_step
         return batches, num_items
 
     def _end_epoch_with_stream(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -226,30 +252,98 @@ class TrainerAdapter:
             self._exit_preempted()
 
     def before_optimizer_step(self, model: Any) -> None:
-        """Clip the gradients as for the combined batch of all learners."""
-        if self.member is not None:
-            self._session.clipping.clip(model.parameters())
+        """Clip the gradients as for the combined batch of all learners, and keep the rates of a held step."""
+        if self.member is None:
+            return
+        session = self._session
+        session.clipping.clip(model.parameters())
+        if session.is_holding:
+            session.held_rates.restore()
+        else:
+            session.held_rates.record(self.trainer.optimizer, self.trainer.lr_scheduler)
 
     def _on_step_end(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Surround the event, which calls ``DefaultFlowCallback``, :meth:`after_step` and the script's callbacks."""
-        session, state = self._session, self.trainer.state
-        if not session.member.position.has_fixed_steps:  # Trainer must not stop at an estimate.
-            state.max_steps = max(state.max_steps, state.global_step + 1)
+        """Report a trained step to the run, and end the script's step unless the count is held."""
+        session = self._session
         session.stale_copies.release()
-        control = original(*args, **kwargs)
-        while session.wanted_flags:
-            setattr(control, session.wanted_flags.pop(), True)
-        session.stale_copies.after_event()
-        session.last_step.after_callbacks()
         self._skip_missed_steps()
-        if session.missed_steps:
-            session.missed_steps.after_step(state.global_step)
+        if not session.member.has_ended:
+            self._record_step()
+        if session.is_holding:
+            self._decide()
+            self._carry_out(self.trainer.control)
+        else:
+            self._end_step(partial(original, *args, **kwargs))
+        return self.trainer.control
+
+    def _record_step(self) -> None:
+        """Exchange pending updates with the syncer, and choose the steps that the script sees next."""
+        trainer, session, member = self.trainer, self._session, self._session.member
+        state, position = trainer.state, member.position
+        session.num_steps += 1
+        session.num_tokens_seen = state.num_input_tokens_seen
+        if session.data:
+            self._check_patches()
+        session.is_own_last = position.has_fixed_steps and state.global_step >= state.max_steps
+        was_skipped = getattr(trainer.callback_handler.optimizer, "step_was_skipped", False)
+        with saving_on_failure(member, self._save):
+            session.has_work = member.record_step(
+                loss=session.loss.step(), is_last=session.is_own_last, was_skipped=was_skipped
+            )
+        is_last = session.is_own_last or not (session.has_work or member.stop_requested)
+        if is_last:
+            target = steps.final_step(position, state.global_step - 1)
+        elif member.stop_requested or trainer.control.should_training_stop:
+            target = steps.interrupted_step(position, state.global_step - 1)
+        else:
+            target = steps.next_step(position, state.global_step - 1)
+        if session.num_steps > 1 and "_maybe_log_save_evaluate" not in self._used_patches:
+            self._add_steps(max(target - state.global_step, 0))  # Only that method can take empty steps.
+        session.is_holding = target < state.global_step
+        if session.is_holding:
+            self._add_steps(-1)
+        session.num_empty_steps = target - state.global_step
+        state.max_steps = steps.max_steps(member, state, target, is_last=is_last)
+        saved_position(state).update(run_position(member))
+        session.has_ended_epoch = session.data is not None and session.data.after_step()
+        if session.has_ended_epoch:
+            trainer.control.should_epoch_stop = True
+        if session.epochs:
+            state.epoch = session.epochs.after_step(state.epoch or 0)
+        self._console.advance(position.share_of_steps, position.num_run_steps)
+
+    def _end_step(self, send: Callable[[], TrainerControl]) -> None:
+        """Surround ``on_step_end``, which calls ``DefaultFlowCallback``, :meth:`after_step` and the other callbacks."""
+        trainer, session = self.trainer, self._session
+        step = trainer.state.global_step
+        trainer.control = send()
+        if session.begins_again:  # See `after_step`.
+            session.begins_again = False
+            trainer.state.global_step = step
+        session.stale_copies.after_event()
+        if not session.num_empty_steps:
+            session.last_step.after_callbacks()
         session.warnings.after_step()
-        if session.has_caught_up:
-            session.unfreezing.after_step()
-        self._carry_out(control)
+        session.unfreezing.after_step()
+        self._carry_out(trainer.control)
         self._watch_last_events()
-        return control
+
+    def _take_empty_step(self) -> None:
+        session, state = self._session, self.trainer.state
+        try:
+            self._send("on_step_begin")
+            session.is_holding = False
+            session.num_empty_steps -= 1
+            self._add_steps(1)
+            if session.epochs:
+                state.epoch = session.epochs.after_step(state.epoch or 0)
+            self._end_step(partial(self._send, "on_step_end"))
+        except Exception as error:
+            if not isinstance(error, DiLoCoError):
+                error.add_note(
+                    "This was an empty step of hf-diloco. Code that needs a batch can use on_optimizer_step."
+                )
+            raise
 
     def _watch_last_events(self) -> None:
         """Follow what callbacks write into the final model, if it has arrived."""
@@ -257,29 +351,33 @@ class TrainerAdapter:
         if session.last_step.has_later_callbacks and session.last_step.watch():
             session.stale_copies.before_last_events()
 
-    def after_step(self, *, was_skipped: bool) -> None:
-        """Exchange pending updates with the syncer, and decide whether this step is the last."""
-        member, state, control = self.member, self.trainer.state, self.trainer.control
-        if member is None or member.has_ended:
+    def after_step(self) -> None:
+        """Complete the requests of ``DefaultFlowCallback``, before the script's callbacks see the end of a step."""
+        member, trainer = self.member, self.trainer
+        if member is None:
             return
-        session = self._session
-        session.num_steps += 1
-        session.num_tokens_seen = state.num_input_tokens_seen
-        if session.data:
-            self._check_patches()
-        is_own_last = control.should_training_stop and state.global_step >= state.max_steps
-        with saving_on_failure(member, self._save):
-            session.has_work = member.record_step(
-                loss=session.loss.step(), is_last=is_own_last, was_skipped=was_skipped
-            )
-        is_finishing, first_count = is_own_last or not (session.has_work or member.stop_requested), state.global_step
-        if session.has_caught_up:
-            self._add_steps(num_empty_steps(member, state, is_last=is_finishing))
-        self._show_progress(is_last=is_finishing)
-        if not is_own_last:
-            vars(control).update(session.intervals.corrections(self.trainer, session.num_to_skip))
+        session, state, control = self._session, trainer.state, trainer.control
+        for flag in steps.superseded_requests(trainer.args, state, session.num_empty_steps):
+            setattr(control, flag, False)
+        while session.deferred_requests:
+            setattr(control, session.deferred_requests.pop(), True)
+        if not session.num_empty_steps:
+            self._decide()
+        is_last = bool(control.should_training_stop)
+        has_left = member.has_ended and not member.holds_global
+        if (is_last or control.should_evaluate) and not has_left:
+            session.stale_copies.before_event("on_step_end", is_last=is_last)
+            self._evaluations.before_callbacks(member)
+        # Without a checkpoint, the callbacks have seen step 0 begin. Many set themselves up in that step.
+        if session.begins_again and state.global_step < state.max_steps:
+            state.global_step = 1
 
-        if is_own_last:
+    def _decide(self) -> None:
+        """Decide whether the learner trains another step."""
+        session, member, control = self._session, self._session.member, self.trainer.control
+        if member.has_ended:
+            return
+        if session.is_own_last:
             self._decision = Decision.FINISH
         elif not session.has_work:
             self._decision = Decision.FINISH
@@ -291,31 +389,33 @@ class TrainerAdapter:
 
         if member.learner.take_save_wanted() or member.stop_requested:
             control.should_save = True
-        is_last = self._decision is not Decision.CONTINUE
-        if is_last:
+        if self._decision is not Decision.CONTINUE:
             control.should_training_stop = True
-            # If this declines, `_on_step_end` carries out the decision after the script's callbacks.
+            # If this declines, the decision is carried out after the script's callbacks.
             session.last_step.finish_first(partial(self._carry_out, control))
-        has_left = member.has_ended and not member.holds_global
-        if (is_last or control.should_evaluate) and not has_left:
-            session.stale_copies.before_event("on_step_end", is_last=is_last)
-            self._evaluations.before_callbacks(member)
-        if first_count < state.global_step:
-            try:
-                session.wanted_flags = _send_empty_steps(self.trainer, first_count, after=self._callback())
-            except Exception as error:
-                error.add_note(
-                    "This was an empty step of hf-diloco. Code that needs a batch can use on_optimizer_step."
-                )
-                raise
 
     def _maybe_log_save_evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        """Log, evaluate and save for this step, and again for each epoch that the run has completed meanwhile."""
+        """Log, evaluate and save for this step, and take the empty steps that follow it."""
         self._used_patches.add("_maybe_log_save_evaluate")
-        member, call = self.member, partial(original, *args, **kwargs)
-        if member is None:
+        trainer, call = self.trainer, partial(original, *args, **kwargs)
+        if self.member is None:
             call()
             return
+        session = self._session
+        if session.num_empty_steps and session.member.has_ended:  # `_get_batch_samples` has stopped Trainer's loop.
+            trainer.control.should_training_stop = False
+        elif session.is_holding and not trainer.control.should_training_stop:
+            session.deferred_requests.update(flag for flag in steps.REQUESTS if getattr(trainer.control, flag))
+        else:
+            self._carry_out_requests(call)
+        while session.num_empty_steps and not trainer.control.should_training_stop:
+            self._take_empty_step()
+            self._carry_out_requests(call)
+        session.num_empty_steps = 0
+
+    def _carry_out_requests(self, call: Callable[[], None]) -> None:
+        """Log, evaluate and save for a step, and again for each epoch that ends with it."""
+        member = self._session.member
         is_due = True
         while is_due:
             if member.stop_requested and member.has_ended:  # the learner is about to exit
@@ -394,6 +494,8 @@ class TrainerAdapter:
         if member.stop_requested:
             self._exit_preempted(after=self._callback())
         self._evaluations.end(member)
+        if member.holds_global:
+            self._publish_last_checkpoint()
         score = self._evaluations.best_score if has_loaded_best else None
         self._outputs.end(member, best_score=score, num_steps=self._session.num_steps)
         self._ended_with_global = score is not None or not has_loaded_best
@@ -401,6 +503,12 @@ class TrainerAdapter:
             member.heartbeat.stop()  # The script's callbacks may take long.
         else:
             self.close()
+
+    def _publish_last_checkpoint(self) -> None:
+        args, step = self.trainer.args, self.trainer.state.global_step
+        if args.should_save and self._evaluations.last_saved[0] == step:
+            publish_checkpoint(Path(args.output_dir or ".", f"checkpoint-{step}"))
+        self._session.member.data.gather(None)  # Any rank may load it next.
 
     def _on_train_end(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Surround the event, which calls :meth:`end` and then the script's callbacks."""
@@ -449,23 +557,12 @@ class TrainerAdapter:
 
     # ---------------------------------------------------------------------------------- what the script's callbacks see
 
-    def _show_progress(self, *, is_last: bool) -> None:
-        session, member, state = self._session, self._session.member, self.trainer.state
-        saved_position(state).update(run_position(member))
-        session.has_ended_epoch = session.data is not None and session.data.after_step()
-        if session.has_ended_epoch:
-            self.trainer.control.should_epoch_stop = True
-        if session.epochs:
-            state.epoch = session.epochs.after_step(state.epoch or 0)
-        state.max_steps = max_steps(member, state, session.num_to_skip, is_last=is_last)
-        self._console.advance(member.position.share_of_steps, member.position.num_run_steps)
-
     def _skip_missed_steps(self) -> None:
         self._add_steps(self._session.num_to_skip)
         self._session.num_to_skip = 0
 
     def _add_steps(self, num_steps: int) -> None:
-        """Count steps that this process has not trained."""
+        """Count steps that this process has not trained or, if the number is negative, take trained ones back."""
         trainer, state = self.trainer, self.trainer.state
         if not num_steps:
             return
@@ -473,7 +570,6 @@ class TrainerAdapter:
         if not self._session.data:
             saved_position(state)[_UNTRAINED] = saved_position(state).get(_UNTRAINED, 0) + num_steps
         state.global_step += num_steps
-        state.max_steps = max(state.max_steps, state.global_step)
         # Trainer divides its sums of losses by the steps since these two.
         trainer._globalstep_last_logged += num_steps
         if hasattr(trainer, "_initial_global_step"):
@@ -490,7 +586,10 @@ class TrainerAdapter:
     def _end_epoch(self) -> bool:
         """Send the next ``on_epoch_end`` of the run, and return whether one was due."""
         epochs, state, control = self._session.epochs, self.trainer.state, self.trainer.control
-        if epochs is None or (epoch := epochs.next_end(state.epoch or 0, control.should_training_stop)) is None:
+        is_stopping = control.should_training_stop
+        if epochs is None or (self._session.num_empty_steps and not (epochs.follows_count or is_stopping)):
+            return False
+        if (epoch := epochs.next_end(state.epoch or 0, state.global_step, is_stopping=is_stopping)) is None:
             return False
         self._begin_epoch()
         state.epoch = float(epoch)
@@ -503,9 +602,10 @@ class TrainerAdapter:
         self._session.stale_copies.after_event()
         return True
 
-    def _send(self, event: str) -> None:
+    def _send(self, event: str) -> TrainerControl:
         trainer, handler = self.trainer, self.trainer.callback_handler
         trainer.control = getattr(type(handler), event)(handler, trainer.args, trainer.state, trainer.control)
+        return trainer.control
 
     def extend_logs(self, logs: dict[str, Any]) -> None:
         """Add the run's metrics to training logs, and ``eval_of_global_model`` to evaluation logs."""
@@ -628,61 +728,6 @@ def end_training(trainer: Trainer, *, after: TrainerCallback | None) -> None:
     first = 0 if after is None else handler.callbacks.index(after) + 1
     with temporarily(handler, "callbacks", handler.callbacks[first:]):
         handler.on_train_end(trainer.args, trainer.state, trainer.control)
-
-
-def _set_length(trainer: Any, member: Membership, num_to_skip: int) -> None:
-    state = trainer.state
-    if member.position.has_fixed_steps:
-        # A checkpoint can be newer than the run's last merge. The steps in between are repeated.
-        state.max_steps += max(state.global_step - member.learner.global_step, 0)
-        return
-    state.max_steps = steps_in_whole_run(member)
-    if member.position.has_script_length:
-        # Intervals that are given as fractions refer to the whole run, also for a learner that joins late.
-        state.compute_steps(trainer.args, member.position.num_run_steps)
-    state.max_steps = max_steps(member, state, num_to_skip)
-
-
-def _call_event(
-    missed: MissedSteps, original: Callable[..., Any], event: str, args: Any, state: Any, control: Any, **kwargs: Any
-) -> Any:
-    """Send an event to one callback at a time, each with the count that ``missed`` chooses for it."""
-    if missed.is_done:
-        return original(event, args, state, control, **kwargs)
-
-    def send(callback: TrainerCallback, count: int, *, may_stop: bool = True) -> None:
-        nonlocal control
-        single: Any = copy.copy(missed.handler)
-        single.callbacks = [callback]
-        own_count, was_stopping = state.global_step, control.should_training_stop
-        state.global_step = count
-        try:
-            control = type(single).call_event(single, event, args, state, control, **kwargs)
-        finally:
-            if count is not own_count:
-                state.global_step = own_count
-        if not may_stop:
-            control.should_training_stop = was_stopping
-
-    for callback in missed.handler.callbacks:
-        missed.deliver(callback, event, state, partial(send, callback))
-    return control
-
-
-def _send_empty_steps(trainer: Trainer, first_count: int, *, after: TrainerCallback | None) -> set[str]:
-    """Lead the script's callbacks from ``first_count`` to the step that is ending, and return the flags that they set.
-
-    Call this during ``on_step_end``, which the callbacks that follow ``after`` have yet to receive.
-    """
-    handler: Any = copy.copy(trainer.callback_handler)
-    handler.callbacks = list(filter(acts_on_steps, handler.callbacks[handler.callbacks.index(after) + 1 :]))
-    requests: set[str] = set()
-    for count in range(first_count, trainer.state.global_step):
-        with temporarily(trainer.state, "global_step", count):
-            for event in ("on_step_end", "on_step_begin"):
-                control = type(handler).call_event(handler, event, trainer.args, trainer.state, TrainerControl())
-                requests.update(flag for flag, is_set in vars(control).items() if is_set)
-    return requests
 
 
 def _request_last_results(trainer: Trainer) -> None:

@@ -22,20 +22,18 @@ from hf_diloco.integrations.shared.schedules import final_decay_steps, warn_of_l
 from hf_diloco.integrations.shared.tracker_runs import separate_run_ids
 from hf_diloco.integrations.trainer.accumulation import trainer_step
 from hf_diloco.integrations.trainer.callbacks.epochs import RunEpochs
+from hf_diloco.integrations.trainer.callbacks.held_rates import HeldRates
 from hf_diloco.integrations.trainer.callbacks.last_step import LastStep
-from hf_diloco.integrations.trainer.callbacks.merged_steps import MergedSteps
-from hf_diloco.integrations.trainer.callbacks.missed_steps import MissedSteps
+from hf_diloco.integrations.trainer.callbacks.repeated_start import RepeatedStart
 from hf_diloco.integrations.trainer.callbacks.stale_copies import StaleCopies
 from hf_diloco.integrations.trainer.callbacks.step_warnings import StepWarnings
 from hf_diloco.integrations.trainer.callbacks.unfreezing import Unfreezing
 from hf_diloco.integrations.trainer.data import TrainerData
-from hf_diloco.integrations.trainer.intervals import Intervals
 from hf_diloco.integrations.trainer.loss import RecentLoss
 from hf_diloco.integrations.trainer.saving.checkpoints import last_position, saved_position
 from hf_diloco.integrations.trainer.saving.directories import is_assigned, script_outputs, use_learner_directory
 from hf_diloco.integrations.trainer.saving.user_files import link_user_files
 from hf_diloco.integrations.trainer.sequence_parallel import check_sequence_parallelism
-from hf_diloco.integrations.trainer.steps import num_steps_to_skip
 from hf_diloco.integrations.trainer.unused_pass import UnusedPass
 from hf_diloco.learner.description import JoiningScript
 from hf_diloco.learner.model.parallelism import check_parallel_sizes
@@ -83,7 +81,7 @@ class TrainerSession:
     """The helpers and counters that ``TrainerAdapter`` uses between joining and leaving. Create it on all ranks."""
 
     def __init__(
-        self, trainer: Trainer, member: Membership, dataloader: Any, hooks: Hooks, *, ends_epochs: bool
+        self, trainer: Trainer, member: Membership, dataloader: Any, hooks: Hooks, *, first_step: int, ends_epochs: bool
     ) -> None:
         args, state, feed = trainer.args, trainer.state, member.feed
         depends_on_length = args.max_steps <= 0 and args.lr_scheduler_type != SchedulerType.CONSTANT
@@ -93,35 +91,33 @@ class TrainerSession:
         self.member = member
         self.num_steps = 0
         self.num_tokens_seen = state.num_input_tokens_seen  # after the last completed step
-        self.num_to_skip = num_steps_to_skip(member, state.global_step, has_epoch_limit=not ends_epochs)
-        self.num_skipped = 0  # This includes the empty steps.
-        self.wanted_flags: set[str] = set()  # those of `TrainerControl` that callbacks have set in empty steps
-        self.intervals = Intervals(member.position, state.global_step, self.num_to_skip)
+        self.num_to_skip = first_step - state.global_step
+        self.begins_again = state.global_step == 0 < first_step  # The count jumps only after the first step.
+        self.num_skipped = 0  # This includes the empty steps, less the held ones.
+        self.num_empty_steps = 0  # that are still to be taken before the next batch
+        self.is_holding = False  # The last trained step has not ended the script's step.
+        self.deferred_requests: set[str] = set()  # The flags of `TrainerControl` wait for the end of that step.
+        self.held_rates = HeldRates()
+        self.is_own_last = False  # Trainer has no step left, although the run may have one.
         self.has_work = True  # The run has another step for this learner.
         self.has_ended_epoch = False  # The last step has asked Trainer to begin its next epoch.
         self.has_loaded_best = False
         self.data = TrainerData(trainer, member, hooks, ends_epochs=ends_epochs) if feed else None
-        self.epochs = RunEpochs(member) if feed else None
+        self.epochs = RunEpochs(member, first_step) if feed else None
         self.unused_pass = UnusedPass(dataloader, feed, hooks) if feed else None
-        skipped = range(state.global_step, state.global_step + self.num_to_skip)
-        self.missed_steps: MissedSteps | None = None
-        if skipped:
-            merged = MergedSteps(member, skipped)
-            self.missed_steps = MissedSteps(trainer.callback_handler, member, skipped, hooks, merged)
+        self.repeated_start: RepeatedStart | None = None  # until the first step begins
+        if state.global_step == 0 and member.num_missed_steps:
+            self.repeated_start = RepeatedStart(trainer.callback_handler, member)
+            hooks.callback(self.repeated_start.close)
         self.stale_copies = StaleCopies(trainer.callback_handler, member)
         hooks.callback(self.stale_copies.release)
-        self.warnings = StepWarnings(trainer, member, self.missed_steps)
+        self.warnings = StepWarnings(trainer, member, skips_steps=self.num_to_skip > 0)
         self.unfreezing = Unfreezing(member)
         self.lagging_rate = LaggingRate(member, _MAX_LEAD * member.position.num_run_steps)
         self.last_step = LastStep(trainer.callback_handler, member)
         self.loss = RecentLoss(trainer)
         self.clipping = TrainerClipping(trainer, member.learner)
         hooks.callback(self.clipping.restore_limit)
-
-    @property
-    def has_caught_up(self) -> bool:
-        """Whether the script's callbacks see Trainer's own count, and no longer the steps that they have missed."""
-        return self.missed_steps is None or self.missed_steps.is_done
 
 
 def prepare_arguments(trainer: Trainer, plugin: DiLoCoPlugin, *, distributes: bool) -> None:

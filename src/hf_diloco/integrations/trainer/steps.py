@@ -1,85 +1,117 @@
-"""Keeps ``state.global_step`` at the recipe's step, and ``global_step / max_steps`` at the progress of the run.
+"""Decides which of the recipe's steps a Trainer shows to its script, so that it sees each once and in order.
 
-``global_step`` rises by one with each of a learner's steps. A learner that is slow, or that cannot divide its batch,
-takes fewer steps than the recipe has. It then adds *empty steps*, which only the script's callbacks see, so that they
-act at the steps that they wait for. The count never waits for the run, so ``max_steps`` moves if it is ahead.
+``state.global_step`` follows the run. After each step that a learner trains, one of three things happens:
 
-A new process skips the steps that the run has taken since its checkpoint, or all of them if it has none. In the
-second case, it skips them only after its first step, because callbacks often set themselves up at step 0 or 1.
-``missed_steps`` serves the callbacks that wait for one of the skipped steps.
+- The count rises by one, as in plain training.
+- The learner is behind, and *empty steps* follow. They have everything that ends a step, such as callbacks, logs,
+  evaluations and checkpoints, but no batch.
+- The learner is ahead, and *holds* the count. To its callbacks, the next batch belongs to the same step.
+
+Only the learner's last step reaches ``max_steps``. A new process continues at the run's step, as if it had resumed a
+checkpoint of that step.
+
+A run whose length is in tokens or in global steps has no such steps to share. There, each learner counts its own.
 """
 
-import math
-
-from transformers import TrainerState
+from transformers import TrainerState, TrainingArguments
 
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.protocol.learner.position import TOLERATED_STEPS
+from hf_diloco.protocol.learner.position import TOLERATED_STEPS, Position
 
 # Callbacks take time, so a learner that is far behind catches up over several steps, and keeps training meanwhile.
 MAX_EMPTY_STEPS = 100
+MAX_LEAD = 1  # of the count over the run's step, which is an estimate
+
+# Each flag of `TrainerControl`, with the prefix of its strategy and its interval.
+REQUESTS = {"should_log": "logging", "should_evaluate": "eval", "should_save": "save"}
 
 
-def num_steps_to_skip(member: Membership, step: int, *, has_epoch_limit: bool) -> int:
-    """Return the jump of Trainer's ``step``. With ``has_epoch_limit``, its loop ends after the script's own steps."""
-    position, num_steps = member.position, member.num_missed_steps
+def first_step(member: Membership, step: int, *, has_epoch_limit: bool) -> int:
+    """Return the count at which a process continues, if its checkpoint has ``step``.
+
+    With ``has_epoch_limit``, Trainer's loop ends after the script's own steps.
+    """
+    position = member.position
     if position.has_fixed_steps:
-        return 0
-    if num_steps and not step and position.has_script_length:
-        # A run can continue at the step at which its last merge began, although that merge includes later steps.
-        num_steps = max(num_steps, round(position.share_of_steps * steps_in_whole_run(member)))
-    if position.shares_steps and position.run_step - step - num_steps > TOLERATED_STEPS and _may_lag(member):
-        num_steps = position.run_step - step
-    if has_epoch_limit:
+        return step
+    if not position.shares_steps:
+        continued = step + member.num_missed_steps
         # On resuming from a later step, Trainer would have too few epochs left.
-        num_behind = int(position.share_of_steps * position.num_script_steps) - step
-        num_steps = min(num_steps, max(num_behind, 0))
-    return num_steps
+        limit = max(int(position.share_of_steps * position.num_script_steps), step)
+        return min(continued, limit) if has_epoch_limit else continued
+    num_behind = position.run_step - step
+    # If no merge is missed, the others have only started sooner, and empty steps make up for that.
+    is_late = num_behind > TOLERATED_STEPS and member.num_missed_steps > 0
+    if is_late or num_behind < -TOLERATED_STEPS:
+        step = position.run_step
+    return step if member.has_ended else min(step, position.num_run_steps - 1)
 
 
-def num_empty_steps(member: Membership, state: TrainerState, *, is_last: bool) -> int:
-    """Return the steps that the count must add after a step to reach the recipe's. Call this on all ranks."""
-    position, step = member.position, state.global_step
-    if position.has_fixed_steps or not position.shares_steps or member.stop_requested:
-        return 0
-    target = position.named_step(position.num_run_steps) if is_last else position.run_step
-    if target - step <= (0 if is_last else TOLERATED_STEPS) or not _may_lag(member):
-        return 0
-    if is_last:
-        return target - step
-    target = min(target, step + MAX_EMPTY_STEPS)
-    # The count pauses at a step at which Trainer saves or evaluates, so that checkpoints have the expected names.
-    for interval in (state.save_steps, state.eval_steps):
-        if interval and (due := target - target % interval) >= step:
-            return int(due) - step
-    return target - step
+def next_step(position: Position, step: int) -> int:
+    """Return the count that follows ``step`` once the learner has trained a step that is not its last."""
+    if not position.shares_steps:
+        return step + 1
+    if position.run_step - (step + 1) > TOLERATED_STEPS:
+        target = min(position.run_step, step + 1 + MAX_EMPTY_STEPS)
+    else:
+        target = min(step + 1, position.run_step + MAX_LEAD)
+    return _before_last(position, step, target)
 
 
-def _may_lag(member: Membership) -> bool:
-    """Return False for the only learner of a run, which counts as in plain training unless its batch is too large."""
-    return member.learner.schedule.batch_growth > 1 or member.has_peers()
+def interrupted_step(position: Position, step: int) -> int:
+    """Return the same for a learner that must stop. It has no time for empty steps, and its checkpoint needs a name."""
+    return _before_last(position, step, step + 1) if position.shares_steps else step + 1
 
 
-def steps_in_whole_run(member: Membership) -> int:
-    """Estimate the steps that this learner would take from the start of the run to its end."""
-    schedule, feed = member.learner.schedule, member.feed
-    if feed is not None and member.position.is_by_epochs:
-        return max(math.ceil(feed.spec.limit / (feed.step_size * feed.num_readers)), 2)
-    if schedule.progress_per_step:
-        return max(round(1 / schedule.progress_per_step), 1)
-    return member.position.num_run_steps
+def _before_last(position: Position, step: int, target: int) -> int:
+    return max(min(target, position.num_run_steps - 1), step)
 
 
-def max_steps(member: Membership, state: TrainerState, num_to_skip: int, *, is_last: bool = False) -> int:
-    """Return the ``max_steps`` that the script's callbacks should see at this step."""
-    learner = member.learner
-    if member.position.has_fixed_steps:
+def final_step(position: Position, step: int) -> int:
+    """Return the count that follows ``step`` when the run ends. It is below the length only if the run is cut short."""
+    if not position.shares_steps:
+        return step + 1
+    length = position.num_run_steps
+    return max(length if position.expects_end else position.named_step(length), step + 1)
+
+
+def superseded_requests(args: TrainingArguments, state: TrainerState, num_empty_steps: int) -> list[str]:
+    """Return the flags that Trainer sets now and again in the empty steps that follow, for the same weights."""
+    flags = []
+    for flag, kind in REQUESTS.items():
+        interval = getattr(state, f"{kind}_steps")
+        is_by_steps = getattr(args, f"{kind}_strategy") == "steps" and interval
+        if is_by_steps and state.global_step % interval == 0 and interval <= num_empty_steps:
+            flags.append(flag)
+    return flags
+
+
+def first_max_steps(member: Membership, state: TrainerState, step: int) -> int:
+    """Return the ``max_steps`` of a process that continues at ``step``."""
+    position, schedule = member.position, member.learner.schedule
+    if position.has_fixed_steps:
+        # A checkpoint can be newer than the run's last merge. The steps in between are repeated.
+        return state.max_steps + max(step - member.learner.global_step, 0)
+    if position.has_script_length:
+        return position.num_run_steps
+    by_speed = round(1 / schedule.progress_per_step) if schedule.progress_per_step else position.num_run_steps
+    return _estimate_for_tokens(position, step, by_speed)
+
+
+def max_steps(member: Membership, state: TrainerState, step: int, *, is_last: bool) -> int:
+    """Return the ``max_steps`` that the script should see on its way to ``step``."""
+    position, learner = member.position, member.learner
+    if position.has_fixed_steps:
         repeats_steps = learner.schedule.steps_set_back and not is_last
-        return (
-            state.global_step + learner.total_steps - learner.clock.counted_step if repeats_steps else state.max_steps
-        )
-    if is_last:  # Callbacks recognize the last step by this.
-        return state.global_step
-    step, share = state.global_step + num_to_skip, member.position.share_of_steps
-    estimate = round(step / share) if step and share > 0 else state.max_steps
+        return step + learner.total_steps - learner.clock.counted_step if repeats_steps else state.max_steps
+    if is_last:  # Trainer and callbacks recognize the last step by this.
+        return step
+    if position.has_script_length:
+        return max(position.num_run_steps, step + 1)
+    return _estimate_for_tokens(position, step, state.max_steps)
+
+
+def _estimate_for_tokens(position: Position, step: int, default: int) -> int:
+    """Return the length by which ``global_step / max_steps`` is the progress of the run."""
+    estimate = round(step / position.share) if step and position.share > 0 else default
     return max(estimate, step + 1)

@@ -3,7 +3,7 @@
 import logging
 import tempfile
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from io import FileIO
 from typing import NamedTuple
 
@@ -79,15 +79,6 @@ class Backup:
         self._stash = Stash()
         self._copies: dict[_Key, Callable[[], Tensor]] = {}
         self._taken: dict[str, _Key] = {}
-
-    @contextmanager
-    def undoing_writes(self, *, is_frequent: bool, kept: Mapping[str, Sequence[Rows]]) -> Iterator[None]:
-        """Restore the tensors after a block. Frequent blocks copy only those whose checksum has changed."""
-        if not is_frequent:  # A checksum misses a permutation.
-            self.close()
-        self.take()
-        yield
-        self.restore(trusts_checksums=is_frequent, kept=kept)
 
     def take(self) -> None:
         """Copy the tensors, except those whose checksum is that of an earlier copy."""

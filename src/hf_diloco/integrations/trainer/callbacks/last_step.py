@@ -10,7 +10,7 @@ from transformers.trainer_callback import CallbackHandler
 
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.saving.last_edits import LastEdits
-from hf_diloco.integrations.trainer.callbacks.missed_steps import is_own_code
+from hf_diloco.integrations.trainer.callbacks.own_code import handles
 from hf_diloco.learner.model.changes import ChangeDetector
 from hf_diloco.learner.model.stored import Stored, checksum, is_plain, local_shard
 
@@ -32,8 +32,8 @@ class LastStep:
         self._checksums: dict[str, int] = {}  # of the trained weights, after the latest event
         self._values: dict[str, Tensor] = {}  # of the edited tensors
         self.awaits_train_end = False  # Trained weights are edited, and that event may still swap them back.
-        methods = [getattr(callback, event, None) for callback in handler.callbacks for event in _LATER_EVENTS]
-        self.has_later_callbacks = any(member.data.gather(any(map(is_own_code, methods))))
+        has_own_code = any(handles(callback, *_LATER_EVENTS) for callback in handler.callbacks)
+        self.has_later_callbacks = any(member.data.gather(has_own_code))
         if self.has_later_callbacks and not member.has_ended:
             self._expect_amendment()
 

@@ -20,7 +20,7 @@ from transformers.trainer_callback import CallbackHandler
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.saving.weight_edits import is_edit
 from hf_diloco.integrations.shared.setup.rank_store import is_first_rank
-from hf_diloco.integrations.trainer.callbacks.missed_steps import is_own_code
+from hf_diloco.integrations.trainer.callbacks.own_code import handles
 from hf_diloco.learner.model.stash import Backup
 from hf_diloco.learner.model.stored import is_plain, local_shard
 
@@ -49,8 +49,7 @@ class StaleCopies:
         """Back up the model before an event that precedes an evaluation, or that belongs to the last step."""
         if not self._joined_at or self._has_backup or (event in self._harmless_events and not is_last):
             return
-        methods = [getattr(callback, event, None) for callback in self._handler.callbacks]
-        has_own_code = any(map(is_own_code, methods))
+        has_own_code = any(handles(callback, event) for callback in self._handler.callbacks)
         if any(self._member.data.gather(has_own_code)):
             self._backup.take()
             self._has_backup = True

@@ -6,7 +6,7 @@ import weakref
 from transformers import Trainer
 
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.trainer.callbacks.missed_steps import MissedSteps
+from hf_diloco.integrations.trainer.callbacks.own_code import handles
 
 logger = logging.getLogger(__name__)
 
@@ -17,11 +17,10 @@ _LIBRARIES = ("peft.", "sentence_transformers.", "trl.")
 class StepWarnings:
     """Logs each warning at most once in a ``train()`` call."""
 
-    def __init__(self, trainer: Trainer, member: Membership, missed_steps: MissedSteps | None) -> None:
+    def __init__(self, trainer: Trainer, member: Membership, *, skips_steps: bool) -> None:
         self._trainer: Trainer = weakref.proxy(trainer)
         self._member = member
-        self._missed_steps = missed_steps
-        self._is_catching_up = member.num_missed_steps > 0
+        self._must_name_callbacks = skips_steps
         self._accumulation = trainer.args.gradient_accumulation_steps
         self._watches_accumulation = True
 
@@ -31,23 +30,19 @@ class StepWarnings:
             return
         if self._watches_accumulation:
             self._check_accumulation()
-        if self._is_catching_up and (self._missed_steps is None or self._missed_steps.is_done):
-            self._is_catching_up = False
-            self._check_restart()
+        if self._must_name_callbacks:
+            self._must_name_callbacks = False
+            self._name_callbacks()
 
-    def _check_restart(self) -> None:
-        doubtful = self._missed_steps.doubtful_callbacks if self._missed_steps else []
-        if names := [name for name in doubtful if name not in self._private_callbacks()]:
+    def _name_callbacks(self) -> None:
+        callbacks = self._trainer.callback_handler.callbacks
+        kinds = {type(callback) for callback in callbacks if handles(callback, "on_step_begin", "on_step_end")}
+        if names := sorted(kind.__name__ for kind in kinds if not _is_private(kind)):
             text = (
                 "A process that joined mid-run has skipped values of state.global_step. If a callback "
                 f"({', '.join(names)}) waits for an exact step, it may have missed that step. {_REMEDY}"
             )
             logger.warning("%s %s", self._member, text)
-
-    def _private_callbacks(self) -> set[str]:
-        """Return the names of the libraries' private callbacks, to which a user cannot apply a remedy."""
-        kinds = map(type, self._trainer.callback_handler.callbacks)
-        return {kind.__name__ for kind in kinds if kind.__name__[0] == "_" and kind.__module__.startswith(_LIBRARIES)}
 
     def _check_accumulation(self) -> None:
         accumulation = self._trainer.args.gradient_accumulation_steps
@@ -63,3 +58,8 @@ class StepWarnings:
             )
         text = "%s The script has changed gradient_accumulation_steps from %d to %d. %s"
         logger.warning(text, self._member, self._accumulation, accumulation, effect)
+
+
+def _is_private(kind: type) -> bool:
+    """Return whether a callback is private to a library, so that a user cannot apply a remedy to it."""
+    return kind.__name__.startswith("_") and kind.__module__.startswith(_LIBRARIES)

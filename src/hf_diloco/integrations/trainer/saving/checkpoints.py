@@ -123,10 +123,10 @@ def load_own_checkpoint(trainer: Trainer, member: Membership) -> bool:
     return True
 
 
-def protect_checkpoints(trainer: Trainer, member: Membership) -> None:
+def protect_checkpoints(trainer: Trainer, member: Membership, first_step: int) -> None:
     """Keep this learner's checkpoints of other histories from being overwritten, deleted or, if undone, resumed.
 
-    A checkpoint that is ahead of the run is kept too.
+    A checkpoint that is ahead of the run is kept too. ``first_step`` is the count at which Trainer continues.
 
     Raises:
         ConfigError: The output directory holds checkpoints of the run that this one was branched from.
@@ -145,7 +145,7 @@ def protect_checkpoints(trainer: Trainer, member: Membership) -> None:
         try:
             # Trainer overwrites only later steps, and a restarted script may ask for this path again.
             if relation is Relation.FOREIGN and step <= state.global_step:
-                keep_copy(checkpoint, saved, is_resumed=step == state.global_step)
+                keep_copy(checkpoint, saved, is_resumed=step >= min(first_step, state.global_step))
             else:
                 set_aside(checkpoint, checkpoint, relation)
         except OSError as error:

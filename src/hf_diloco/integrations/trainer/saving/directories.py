@@ -107,8 +107,13 @@ def read_state(checkpoint: Path) -> dict[str, Any]:
 
 
 def checkpoints_in(directory: Path) -> list[Path]:
-    """Return the checkpoints of a directory, without those that a learner has only linked from ``output_dir``."""
-    return [path for path in directory.glob("checkpoint-*") if not is_linked(path, directory)]
+    """Return the checkpoints of a directory, without the links between ``output_dir`` and a learner's directory."""
+    return [path for path in directory.glob("checkpoint-*") if not (is_linked(path, directory) or is_published(path))]
+
+
+def is_published(path: Path) -> bool:
+    """Return whether a path in ``output_dir`` is a link to the final checkpoint of a learner."""
+    return path.is_symlink() and path.readlink().full_match("learner-*/checkpoint-*")
 
 
 def is_linked(path: Path, own: Path) -> bool:
@@ -137,14 +142,17 @@ def redirect_get_last_checkpoint(trainer_utils: Any) -> None:
     @functools.wraps(original)
     def get_last_checkpoint(folder: str | os.PathLike[str]) -> str | None:
         own = current_learner_directory(folder)
-        shared = Path(folder)
-        if own is not None and (checkpoint := newest_checkpoint(own)):
+        if own is None:
+            return original(folder)
+        if checkpoint := newest_checkpoint(own):
             return checkpoint
+        shared = Path(folder)
         # A checkpoint directly in output_dir comes from training without hf-diloco, which the run continues.
-        if own is not None and shared.name == own.name:
-            return original(shared.parent)
-        checkpoint = original(folder)
-        if own is not None and checkpoint is None and own.parent == shared and not is_assigned(own.absolute()):
+        searched = shared.parent if shared.name == own.name else folder
+        checkpoint = original(searched)
+        if checkpoint is not None and is_published(Path(checkpoint)):
+            checkpoint = newest_checkpoint(Path(searched))
+        if checkpoint is None and own.parent == shared and not is_assigned(own.absolute()):
             _clear_for_restart(own)
         return checkpoint
 
@@ -181,7 +189,7 @@ def _clear_for_restart(own: Path) -> None:
 
 def _is_made_by_learners(path: Path) -> bool:
     """Return whether a path belongs to learners, or is a directory, such as that of a tracker, with only such paths."""
-    if _MADE_BY_LEARNERS.fullmatch(path.name):
+    if _MADE_BY_LEARNERS.fullmatch(path.name) or is_published(path):
         return True
     names = [child.name for child in path.glob("*")]
     return bool(names) and all(map(_MADE_BY_LEARNERS.fullmatch, names))

@@ -19,6 +19,7 @@ from hf_diloco.integrations.shared.position import GONE_BACK
 from hf_diloco.integrations.shared.saving.results import locked
 from hf_diloco.integrations.trainer.saving.directories import (
     KEPT_BEST,
+    checkpoints_in,
     is_assigned,
     is_linked,
     newest_checkpoint,
@@ -85,7 +86,7 @@ def _link_checkpoints(args: TrainingArguments) -> None:
     """Show the checkpoints of training without hf-diloco to a script that searches ``args.output_dir`` by itself."""
     own = Path(args.output_dir or ".").absolute()
     if is_assigned(own) and newest_checkpoint(own) is None:
-        for path in own.parent.glob("checkpoint-*"):
+        for path in checkpoints_in(own.parent):
             with contextlib.suppress(OSError):  # The file system has no symbolic links.
                 _link(path, own / path.name)
 
