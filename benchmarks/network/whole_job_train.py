@@ -49,6 +49,7 @@ class Pace(TrainerCallback):
         time.sleep(max(self.ends_at - time.time(), 0))
         log("begin", self.began_at)  # An empty step has no such event.
         log("end")
+        self.on_step_begin()  # A learner that holds its count does not send it.
 
 
 arguments = SFTConfig(

@@ -6,7 +6,7 @@ import random
 from collections import Counter
 
 import pytest
-from observed_script import BATCH_SIZE, PEAK_RATE, TORCH_SCHEDULERS, observed, saved_digest
+from observed_script import BATCH_SIZE, FAULT_STEP, PEAK_RATE, TORCH_SCHEDULERS, observed, saved_digest
 from two_ways import intended, under_ddp, under_learners
 
 from hf_diloco.learner.result_record import RECORD
@@ -73,7 +73,7 @@ def test_observed_training_state_matches_ddp(tmp_path, options):
         intended("Final weights")
         assert UNTRAINED_LOSS - learner["loss"] > (UNTRAINED_LOSS - ranks[0]["loss"]) / 4
     assert ranks[0]["model"] == ranks[1]["model"] == saved_digest(tmp_path / "ddp" / "out")
-    check_files(tmp_path / "learners" / "out", tmp_path / "ddp" / "out")
+    check_files(tmp_path / "learners" / "out", tmp_path / "ddp" / "out", has_stopped=fault == "stop")
 
 
 def test_ddp_checkpoint_resumes_at_saved_epoch(tmp_path):
@@ -115,11 +115,14 @@ def check_rates(found, expected, options):
     assert falling == sorted(falling, reverse=True)
 
 
-def check_files(found, expected):
+def check_files(found, expected, *, has_stopped):
     intended("Output directory")
     results = {name for name in os.listdir(expected) if not name.startswith("checkpoint-")}
     checkpoints = sorted(set(os.listdir(expected)) - results, key=lambda name: int(name.rpartition("-")[2]))
-    assert set(os.listdir(found)) - {"learner-0", "learner-1", RECORD} == results | set(checkpoints[-1:])
+    of_learners = {"learner-0", "learner-1", RECORD}
+    if has_stopped:  # That learner has a last checkpoint of its own.
+        of_learners.add(f"checkpoint-{FAULT_STEP}")
+    assert set(os.listdir(found)) - of_learners == results | set(checkpoints[-1:])
     assert checkpoint_files(found / "learner-0") == checkpoint_files(expected)
 
 

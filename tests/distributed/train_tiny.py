@@ -20,14 +20,19 @@ class Pace(TrainerCallback):
     def __init__(self, seconds: float, hang_while: Path | None = None) -> None:
         self._seconds, self._hang_while = seconds, hang_while
         self._began_at = self._until = 0.0
+        self._has_begun = False
 
-    def on_step_begin(self, args, state, control, **kwargs) -> None:
+    def on_step_begin(self, *args, **kwargs) -> None:
+        self._has_begun = True
         while self._hang_while and self._hang_while.exists():
             time.sleep(0.05)
         time.sleep(max(self._until - time.monotonic(), 0.0))
         self._began_at = time.monotonic()
 
     def on_optimizer_step(self, *args, **kwargs) -> None:
+        if not self._has_begun:  # The learner holds its count.
+            self.on_step_begin()
+        self._has_begun = False
         self._until = self._began_at + self._seconds
 
 

@@ -112,7 +112,7 @@ def checkpoints_in(directory: Path) -> list[Path]:
 
 
 def is_published(path: Path) -> bool:
-    """Return whether a path in ``output_dir`` is a link to the final checkpoint of a learner."""
+    """Return whether a path in ``output_dir`` is a link to the last checkpoint of a learner."""
     return path.is_symlink() and path.readlink().full_match("learner-*/checkpoint-*")
 
 

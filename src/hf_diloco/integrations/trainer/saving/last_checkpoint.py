@@ -1,4 +1,4 @@
-"""Links a learner's final checkpoint into ``output_dir``, where a script looks for it after ``train()``."""
+"""Links a learner's last checkpoint into ``output_dir``, where a script looks for it after ``train()``."""
 
 import logging
 from pathlib import Path
@@ -14,7 +14,7 @@ logger = logging.getLogger(__name__)
 
 
 def publish_checkpoint(checkpoint: Path) -> None:
-    """Give a checkpoint of the final model its name in ``output_dir``, unless another learner has done so."""
+    """Give a checkpoint its name in ``output_dir``, unless another learner has done so."""
     own = checkpoint.absolute().parent
     run_key = _run_key(checkpoint)
     if not (run_key and is_assigned(own)):  # `save_total_limit` may have spared only the best checkpoint.
