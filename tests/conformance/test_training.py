@@ -107,7 +107,8 @@ def check_rates(found, expected, options):
     step = 2 * BATCH_SIZE * options.get("gradient_accumulation_steps", 1) / options["size"]
     expected = [[0, 0], [0, PEAK_RATE], *expected]
     for epoch, rate in found:
-        if epoch % 1:  # state.epoch waits at the end of an epoch
+        # state.epoch waits at the end of an epoch. After the last one, which may be a fraction, no rate is used.
+        if epoch % 1 and epoch != options["num_train_epochs"]:
             near = [value for at, value in expected if abs(at - epoch) <= 1.5 * step]
             assert min(near) - 1e-6 <= rate <= max(near) + 0.02 * PEAK_RATE, epoch
     rates = [rate for _, rate in found[:-1]]  # the last one is never used
