@@ -146,7 +146,8 @@ class TrainerAdapter:
         self._wrap_step(dataloader)
         state.max_steps = steps.first_max_steps(member, state, first_step)
         if member.position.has_script_length and not member.position.has_fixed_steps:
-            state.compute_steps(trainer.args, state.max_steps)  # Intervals may be fractions of the run.
+            # Intervals may be given as fractions of the run.
+            state.compute_steps(trainer.args, state.max_steps)  # type: ignore[no-untyped-call]
         if self._session.epochs:
             state.epoch = self._session.epochs.epoch
         if state.global_step:
@@ -605,7 +606,7 @@ class TrainerAdapter:
     def _send(self, event: str) -> TrainerControl:
         trainer, handler = self.trainer, self.trainer.callback_handler
         trainer.control = getattr(type(handler), event)(handler, trainer.args, trainer.state, trainer.control)
-        return trainer.control
+        return cast(TrainerControl, trainer.control)
 
     def extend_logs(self, logs: dict[str, Any]) -> None:
         """Add the run's metrics to training logs, and ``eval_of_global_model`` to evaluation logs."""
