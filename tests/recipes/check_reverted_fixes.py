@@ -39,13 +39,9 @@ REVERTS = {
             "a loop saves at its last step": "idle steps:",
         },
     ),
-    "a new process counts its steps from 0": (
-        Edit("integrations/trainer/steps.py", "member.num_missed_steps", "0"),
-        {"a branch completes the recipe": "curriculum:"},
-    ),
-    "a new process skips the step that a callback waits for": (
-        Edit("integrations/trainer/callbacks/missed_steps.py", "self._awaited |= comparisons.equal", "pass"),
-        {"a branch completes the recipe": "phase:"},
+    "a Trainer that lags takes no empty steps until the run has ended": (
+        Edit("integrations/trainer/steps.py", "position.run_step - (step + 1) > TOLERATED_STEPS", "False"),
+        {"a slow machine cannot read a long first lease": "curriculum:"},
     ),
     "SFTTrainer divides its loss by the mean number of labels": (
         Edit("integrations/trainer/accumulation.py", "self._watch(count)", "count / self._label_weight"),

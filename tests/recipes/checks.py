@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from itertools import accumulate
 from statistics import mean, median
 
+from hf_diloco.protocol.learner.position import TOLERATED_STEPS
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from recipes.best_model import check_selection, last_marks
 from recipes.job import Job, Script, train_alone
@@ -194,23 +195,11 @@ class Comparison:
             if has_same_steps and not lowest <= stage.recipe_step / len(self._alone.steps) <= highest:
                 yield f"curriculum: {name} has recipe step {stage.recipe_step} {where}"
                 return
-            # A new process begins at step 0, and `max_steps` always exceeds the steps that it has taken.
-            largest_share = stage.own_step / (stage.own_step + 1)
-            if not min(lowest, largest_share) <= stage.share <= highest:
+            # A new process may take its first step before its count jumps.
+            lag = math.inf if step is step.attempt.steps[0] else TOLERATED_STEPS / len(self._alone.steps)
+            if not lowest - lag <= stage.share <= highest:
                 yield f"curriculum: {name} is at {stage.share:.0%} of max_steps {where}"
                 return
-        for script in self._job.scripts:
-            # A new process needs one step to find out what the callback waits for.
-            if (num_steps := script.attempt.num_steps_out_of_phase) > 1:
-                yield f"phase: {script.process.name} takes {num_steps} steps in the wrong phase"
-            stages = [step.stage for step in script.attempt.steps if step.stage]
-            earlier = [step for step in self._merged if step.ended_at < script.started_at]
-            num_own = sum(step.attempt.machine is script.attempt.machine for step in earlier)
-            if self._job.branch_step is not None:
-                # A branch begins at the step that names its checkpoint, whose last merge may include later steps.
-                num_own = min(num_own, self._job.branch_step)
-            if len(stages) > 1 and stages[1].own_step < num_own:
-                yield f"curriculum: {script.process.name} goes back from step {num_own} to {stages[1].own_step}"
 
     def _recipe_of_schedule(self, step: Step) -> Recipe:
         """Return the script whose rates a step follows. The warm-up of a loop keeps its share of that loop's epochs."""

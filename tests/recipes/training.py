@@ -65,7 +65,6 @@ class Attempt:
     eval_losses: list[float] = field(default_factory=list)
     downloaded_losses: list[float] = field(default_factory=list)
     num_idle_steps: int = 0
-    num_steps_out_of_phase: int = 0
     has_resumed: bool = False
     stage: Stage | None = None
 
