@@ -36,6 +36,8 @@ def _tokens_during_delivery(run: Run, name: str) -> float:
     bytes_per_value = 4 if run.options.get("wire_format") == "fp32" else 2
     fragment_seconds = bytes_per_value * run.world.scenario.fragment_size * network.slowest_seconds_per_byte[name]
     seconds = run.options["num_fragments"] * (fragment_seconds + network.quality.latency_seconds)
+    # An update may have to wait for the upload of the model's buffer, which has one bf16 value for each mark.
+    seconds += 2 * run.world.scenario.num_marks * network.slowest_seconds_per_byte[name]
     if seconds <= SyncerConfig.overlap_steps * run.world.scenario.step_seconds:
         return 0.0
     return sum(BATCH_SIZE * seconds / script.step_seconds for script in run.learners.values())
