@@ -6,7 +6,8 @@ seeds are the same across learners. Without reseeding, all would use the same dr
 
 import hashlib
 import random
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -23,6 +24,26 @@ def reseed_dataset(generators: Iterable[Any], learner_id: int, global_step: int)
     if learner_id or global_step:
         for generator in generators:
             branch(generator, (learner_id, global_step))
+
+
+@contextmanager
+def same_draws(*key: int | str) -> Iterator[None]:
+    """Make the global generators of the CPU depend only on ``key`` within a block, and restore them afterwards."""
+    python_state, numpy_state = random.getstate(), np.random.get_state()
+    seed = _hashed(key)
+    try:
+        with torch.random.fork_rng(devices=[]):
+            random.seed(seed)
+            np.random.seed(seed % 2**32)
+            torch.default_generator.manual_seed(seed)
+            yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+
+
+def _hashed(value: object) -> int:
+    return int.from_bytes(hashlib.blake2b(repr(value).encode(), digest_size=7).digest(), "little")
 
 
 class LearnerRandomness:
@@ -56,5 +77,4 @@ class LearnerRandomness:
                 getattr(device, "manual_seed_all", device.manual_seed)(self._derive(state))
 
     def _derive(self, state: object) -> int:
-        digest = hashlib.blake2b(repr((self._key, state)).encode(), digest_size=7)
-        return int.from_bytes(digest.digest(), "little")
+        return _hashed((self._key, state))

@@ -60,6 +60,7 @@ class StreamReader:
         self._examples: Iterator[Any] = iter(())
         self._epoch, self._position = -1, 0  # of the next example
         self._own_end = UNLIMITED  # of this rank's stream in that epoch, once it has been reached
+        self._prepared_epoch: int | None = None
         self._randomness = PrivateRandomness(plan.spec.seed)
         if source.rank == 0 and (source.split or source.why_unsplit):
             logger.warning(
@@ -94,6 +95,16 @@ class StreamReader:
             self.loading = tuple(positions)
             inputs, self.loading = source.collate(own), ()
             yield Batch(inputs, epoch, tuple(positions), num_padded, cut.part(len(examples) + num_padded))
+
+    def follow_prepared_epoch(self, epoch: int) -> None:
+        """Record that the script may have changed the stream for an epoch.
+
+        A learner can get leases of an epoch shortly before or after that. Those examples come from the script's data
+        for the neighboring epoch, so they are not compared with those of other learners.
+        """
+        self._prepared_epoch = epoch
+        if epoch == self._epoch:
+            self._position = UNLIMITED  # so that the next read starts the pass again
 
     def close(self) -> None:
         """Stop the DataLoader workers."""
@@ -155,7 +166,7 @@ class StreamReader:
             for example in self._examples:
                 self._position += 1
                 count = self._position - span[0]
-                if _is_checked(count):
+                if _is_checked(count) and self._prepared_epoch in (None, epoch):
                     key = digest_of("example", epoch, count, self._source.form)
                     self.checks.append(Check(key, example_digest(example), weight=1))
                 if self._position > position:

@@ -581,7 +581,7 @@ class TrainerAdapter:
         if epochs and not epochs.is_open:
             epochs.is_open = True
             restarts_loop = self.trainer.control.should_epoch_stop  # the event resets it
-            self._send("on_epoch_begin")
+            self._send_epoch_event("on_epoch_begin")
             self.trainer.control.should_epoch_stop = restarts_loop
 
     def _end_epoch(self) -> bool:
@@ -599,9 +599,14 @@ class TrainerAdapter:
         if self.trainer.args.eval_strategy == IntervalStrategy.EPOCH and not self._session.member.has_ended:
             self._session.stale_copies.before_event("on_epoch_end", is_last=False)
             self._evaluations.before_callbacks(self._session.member)
-        self._send("on_epoch_end")
+        self._send_epoch_event("on_epoch_end")
         self._session.stale_copies.after_event()
         return True
+
+    def _send_epoch_event(self, event: str) -> None:
+        assert self._session.epochs is not None
+        with self._session.epochs.preparing_data(self.trainer, event):
+            self._send(event)
 
     def _send(self, event: str) -> TrainerControl:
         trainer, handler = self.trainer, self.trainer.callback_handler

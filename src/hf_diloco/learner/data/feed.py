@@ -120,6 +120,9 @@ class DataFeed(ABC):
     def next_batch(self) -> Batch | None:
         """Return the next batch, moved to the training device, or None if training has ended."""
 
+    def follow_prepared_epoch(self, epoch: int) -> None:  # noqa: B027
+        """Record that the script may have changed its dataset for an epoch. Only a sequential stream needs to know."""
+
     def move_schedule(self, *, was_skipped: bool) -> None:
         """Choose the step of the scheduler that the next batches are trained with, and record it for a replay."""
         step = self.position.follow_data(self._recorded_step, was_skipped=was_skipped)
@@ -300,6 +303,10 @@ class SpanFeed(DataFeed):
         self._num_padded += batch.num_padded
         self._read.extend(batch.spans)
         return batch
+
+    def follow_prepared_epoch(self, epoch: int) -> None:
+        if isinstance(self._reader, StreamReader):
+            self._reader.follow_prepared_epoch(epoch)
 
     def close(self) -> None:
         super().close()

@@ -1,8 +1,14 @@
 """Reports epochs to Trainer callbacks based on the combined progress of all learners."""
 
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from transformers import Trainer
 
 from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.trainer.callbacks.own_code import handles
+from hf_diloco.learner.randomness import same_draws
 
 
 class RunEpochs:
@@ -17,6 +23,7 @@ class RunEpochs:
         assert member.feed is not None
         self._member = member
         self._progress = member.data.epoch_tracker
+        self._feed = member.feed
         self._spec = member.feed.spec
         self.follows_count = member.position.is_by_epochs and member.position.shares_steps
         self.epoch = self._progress.first_epoch
@@ -42,6 +49,20 @@ class RunEpochs:
             return self.num_ended + 1 if self.num_ended < num_complete else None
         is_behind = self._member.holds_global and shown_epoch < self.epoch
         return min(self.num_ended + 1, self.epoch) if self.is_open or is_behind else None
+
+    @contextmanager
+    def preparing_data(self, trainer: Trainer, event: str) -> Iterator[None]:
+        """Surround an epoch's event, in which a callback may draw the next examples.
+
+        It gets the same random numbers on all learners, as it does on all ranks of plain training.
+        """
+        callbacks = trainer.callback_handler.callbacks
+        if not any(handles(callback, "on_epoch_begin", "on_epoch_end") for callback in callbacks):
+            yield
+            return
+        with same_draws(trainer.args.seed, event, self.num_ended):
+            yield
+        self._feed.follow_prepared_epoch(self.num_ended)
 
     def _num_complete(self, step: int) -> int:
         spec = self._spec
