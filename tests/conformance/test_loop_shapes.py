@@ -116,11 +116,14 @@ class Script:
             count += 1
             was_last = count == len(self.loader)
             loop = attached.loop_of(accelerator)
-            if loop is None or loop.training.is_open:  # later steps do not change the model
-                self.seen["examples"] += batch.tolist()
-                self.seen["rates"].append(self.optimizer.param_groups[0]["lr"] / PEAK_RATE)
+            is_in_run = loop is None or loop.training.is_open  # later steps do not change the model
+            rate = self.optimizer.param_groups[0]["lr"] / PEAK_RATE
             with accelerator.accumulate(self.model):
-                accelerator.backward(self.model(batch).square().mean())
+                loss = self.model(batch).square().mean()
+                if is_in_run and loss.requires_grad:  # It does not in an empty step.
+                    self.seen["examples"] += batch.tolist()
+                    self.seen["rates"].append(rate)
+                accelerator.backward(loss)
                 if self.shape["accumulation"] != "by hand" or count % 2 == 0 or was_last:
                     self.optimizer.step()
                     self.scheduler.step()

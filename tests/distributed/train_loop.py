@@ -9,13 +9,15 @@ from typing import Any
 import torch
 from accelerate import Accelerator, PartialState
 from accelerate.utils import DeepSpeedPlugin, DistributedType, FullyShardedDataParallelPlugin
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Subset
 from train_ranks import end_of_ranks, show_processes, use_deepspeed
 from train_ranks import values as full_values
 from train_tiny import dataset, model
 from transformers import default_data_collator, get_scheduler
 
 from hf_diloco import DiLoCo, DiLoCoPlugin
+from hf_diloco.integrations.loop.empty_steps.counting import LoopCount
+from hf_diloco.integrations.loop.empty_steps.pace import LoopBudget, Pace
 
 
 def accelerator_of(kind: str) -> Accelerator:
@@ -37,6 +39,13 @@ def accelerator_of(kind: str) -> Accelerator:
     return Accelerator(cpu=True, gradient_accumulation_steps=2)
 
 
+def pretend_to_lag() -> None:
+    """Make the loop take two empty steps after each one that trains, until it has counted the steps of its epoch."""
+    Pace.num_due = lambda *_: 2
+    LoopCount.may_lag = lambda _: True
+    LoopBudget.share_with_reserve = lambda *_: 1.0
+
+
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--output_dir", type=Path, required=True)
@@ -45,7 +54,7 @@ def main() -> None:
     parser.add_argument("--data_seed", type=int, default=0)
     parser.add_argument("--max_steps", type=int, default=60)
     parser.add_argument("--step_seconds", type=float, default=0.0)
-    parser.add_argument("--api", choices=["explicit", "attached"], default="explicit")
+    parser.add_argument("--api", choices=["explicit", "attached", "lagging"], default="explicit")
     options = parser.parse_args()
     torch.set_num_threads(1)
     accelerator = accelerator_of(options.kind)
@@ -58,7 +67,10 @@ def main() -> None:
 
         optimizer = DummyOptim(network.parameters(), lr=1e-3)
         scheduler = DummyScheduler(optimizer, options.max_steps * size, 4)
-    loader = DataLoader(dataset(options.data_seed), batch_size=4, collate_fn=default_data_collator)
+    rows = dataset(options.data_seed)
+    if options.api == "lagging":  # It trains one epoch.
+        rows = Subset(rows, range(options.max_steps * size * 8))
+    loader = DataLoader(rows, batch_size=4, collate_fn=default_data_collator)
     start = {name: parameter.detach().clone() for name, parameter in network.named_parameters()}
     prepared = accelerator.prepare(network, optimizer, loader, scheduler)
     wrapped, optimizer, loader, scheduler = prepared
@@ -69,6 +81,9 @@ def main() -> None:
     diloco = None
     if options.api == "attached":
         DiLoCoPlugin(total_steps=options.max_steps).attach(accelerator)
+    elif options.api == "lagging":
+        pretend_to_lag()
+        DiLoCoPlugin(num_epochs=1).attach(accelerator)
     else:
         diloco = DiLoCo(
             accelerator, wrapped, optimizer, scheduler, total_steps=options.max_steps,
@@ -89,7 +104,7 @@ def main() -> None:
                 num_updates += 1
                 rates.append(scheduler.get_last_lr()[0])
             time.sleep(options.step_seconds)
-            if not continues or num_updates == options.max_steps:
+            if not continues or (num_updates == options.max_steps and options.api != "lagging"):
                 break
     values = full_values(accelerator.unwrap_model(wrapped))
     state = accelerator.get_state_dict(wrapped)  # what scripts save; sharded models return it only on rank 0

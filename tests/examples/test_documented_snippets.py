@@ -17,14 +17,17 @@ NUM_EXAMPLES, NUM_EPOCHS = 64, 3
 SETUP = f"""
 import json, os, pathlib, torch
 from accelerate import Accelerator
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from transformers import BertConfig, BertForSequenceClassification, Trainer, TrainingArguments
 
 model = BertForSequenceClassification(
     BertConfig(vocab_size=64, hidden_size=8, num_hidden_layers=1, num_attention_heads=1, intermediate_size=8)
 )
 dataset = [dict(input_ids=torch.tensor([i, 1]), labels=i % 2) for i in range({NUM_EXAMPLES})]
-seen = []
-model.get_input_embeddings().register_forward_pre_hook(lambda _, inputs: seen.extend(inputs[0][:, 0].tolist()))
+seen, batches = [], []
+embeddings = model.get_input_embeddings()
+embeddings.register_forward_pre_hook(lambda _, inputs: batches.append(inputs[0][:, 0].tolist()))
+register_optimizer_step_post_hook(lambda *_: seen.extend([] if embeddings.weight.grad is None else batches[-1]))
 """
 TRAINER_SETUP = f"args = TrainingArguments('out', num_train_epochs={NUM_EPOCHS}, use_cpu=True)"
 LOOP_SETUP = """

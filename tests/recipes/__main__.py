@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import resource
 import sys
+from functools import partial
 from pathlib import Path
 
 _ENVIRONMENT = {
@@ -35,16 +36,26 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--restart-loss", action="store_true", help="measure what a kill costs a hand-set rate instead")
     parser.add_argument("--remedies", action="store_true", help="follow the remedy with each of these numbers instead")
+    parser.add_argument("--loops", action="store_true", help="draw only loops that decay and save by their own count")
+    parser.add_argument("--loop-speedup", action="store_true", help="time a loop on four learners instead")
     return parser.parse_args()
 
 
 def run_seeds(seeds: list[int], args: argparse.Namespace) -> int:
     """Print the outcome of each seed, and return how many have failed."""
     from recipes.compare import compare
+    from recipes.counts import draw_loop
+    from recipes.loop_speedup import measure_speedup
     from recipes.remedies import follow_remedy
     from recipes.restart_loss import compare_losses
 
-    run_seed = follow_remedy if args.remedies else compare_losses if args.restart_loss else compare
+    other_ways = [
+        (args.remedies, follow_remedy),
+        (args.restart_loss, compare_losses),
+        (args.loops, partial(compare, draw=draw_loop)),
+        (args.loop_speedup, measure_speedup),
+    ]
+    run_seed = next((way for is_chosen, way in other_ways if is_chosen), compare)
     logs = args.logs and Path(args.logs)
     num_failed = 0
     for seed in seeds:

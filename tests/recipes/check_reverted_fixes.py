@@ -32,12 +32,9 @@ REVERTS = {
         Edit("integrations/loop/budget.py", "if num_left <= 0:", "if True:"),
         {"a loop with a break loses its partner": "examples:"},
     ),
-    "the run ends before a loop that counts its steps": (
-        Edit("storage/run_spec.py", "LoopSteps if self.hello.step.takes_all_steps else RecipeSteps", "RecipeSteps"),
-        {
-            "a loop cannot divide the steps that it counts": "idle steps:",
-            "a loop saves at its last step": "idle steps:",
-        },
+    "a loop that lags takes no empty steps until the run has ended": (
+        Edit("integrations/loop/empty_steps/pace.py", "MAX_EMPTY_STEPS = 100", "MAX_EMPTY_STEPS = 0"),
+        {"a loop cannot divide the steps that it counts": "pace:"},
     ),
     "a Trainer that lags takes no empty steps until the run has ended": (
         Edit("integrations/trainer/steps.py", "position.run_step - (step + 1) > TOLERATED_STEPS", "False"),

@@ -8,8 +8,8 @@ from itertools import accumulate
 from statistics import mean, median
 
 from hf_diloco.protocol.learner.position import TOLERATED_STEPS
-from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from recipes.best_model import check_selection, last_marks
+from recipes.counts import check_counts
 from recipes.job import Job, Script, train_alone
 from recipes.scenario import PEAK_RATE, Recipe
 from recipes.training import Step, read_marks
@@ -50,7 +50,6 @@ class Comparison:
         if self._scenario.event == "lost_run":
             # A checkpoint also holds the steps that other learners delivered after it had last heard of the position.
             self._tolerance += step_of_each
-        self._takes_all_steps = any(script.has_said("takes all of its") for script in job.scripts)
 
     def __str__(self) -> str:
         return f"{count(self._merged)} of {self._num_expected} examples"
@@ -61,6 +60,7 @@ class Comparison:
         yield from self._check_single_learner()
         yield from self._check_own_rates() if self._recipe.rate_source == "own count" else self._check_rates()
         yield from self._check_rate_warning()
+        yield from check_counts(self._job, self._num_expected)
         yield from self._check_curriculum()
         yield from self._check_batch()
         yield from self._check_status()
@@ -68,20 +68,6 @@ class Comparison:
         yield from self._check_each_loss()
         yield from self._check_saves()
         yield from self._check_time()
-
-    @property
-    def _max_examples(self) -> int:
-        """The most examples that the job may train, apart from the tolerance.
-
-        A loop that has announced that it takes all its steps trains at least a batch of every machine in each of them.
-        If it is nearly done when the run is, it also takes the rest.
-        """
-        if not (self._takes_all_steps and self._recipe.max_steps):
-            return self._num_expected
-        batch_of_each = sum(machine.recipe.batch_size for machine in self._scenario.machines)
-        num_last_steps = math.ceil(LENGTH_TOLERANCE * self._recipe.max_steps)
-        num_last_examples = num_last_steps * max(self._recipe.step_size, batch_of_each)
-        return max(self._num_expected, self._recipe.max_steps * batch_of_each) + num_last_examples
 
     def _check_examples(self) -> Iterator[str]:
         if count(self._partly_merged) < self._num_expected - self._tolerance:
@@ -91,7 +77,7 @@ class Comparison:
                 yield f"too few examples: the model has {self}"
             else:
                 yield from self._check_shortfall(remaining)
-        elif count(self._merged) > self._max_examples + self._tolerance:
+        elif count(self._merged) > self._num_expected + self._tolerance:
             yield f"too many examples: the model has {self}"
         elif self._scenario.event != "lost_run":
             yield from self._check_coverage()
@@ -225,9 +211,6 @@ class Comparison:
         answered_at = recent[-2:][0].began_at if was_unanswered else informed_at
         merged = [other for other in self._merged if other.ended_at <= answered_at]
         first = min(count(merged), self._num_expected)
-        if self._takes_all_steps and merged:
-            num_steps = max(Counter(other.attempt.machine for other in merged).values())
-            first = min(first, num_steps * self._recipe.step_size)
         per_step = max(self._trained_until(own.ended_at) - self._trained_until(own.began_at) for own in recent)
         extrapolated = self._trained_until(informed_at) + 2 * per_step
         return first, max(self._trained_until(step.ended_at), extrapolated) - len(step.examples)
@@ -285,9 +268,7 @@ class Comparison:
         if is_undisturbed and not savers:
             yield "save: no script saves its model"
         for script in self._job.scripts:
-            # A slow, late or restarted loop may not reach the step at which it saves.
-            is_announced = self._recipe.saves_in_loop and script.has_said("The final model is in RUN_DIR/model")
-            if script.attempt in self._finishers and script.attempt not in savers and not is_announced:
+            if script.attempt in self._finishers and script.attempt not in savers:
                 yield f"save: {script.process.name} ends without saving its model"
             saves_last = script.attempt in savers and not self._recipe.best_after
             if saves_last and read_marks(script.attempt.directory / "final") != self._marks:
@@ -311,18 +292,6 @@ class Comparison:
         seconds = self._merged[-1].ended_at - self._job.began_at
         if seconds > 1.05 * alone_seconds + slowest_step_seconds:
             yield f"time: the job trains for {seconds:.0f} s, and one of its machines alone for {alone_seconds:.0f} s"
-
-
-def check_refused_rates(job: Job, refused: list[Script]) -> Iterator[str]:
-    """Check that scripts which were stopped for their own count had a higher rate than one machine has there."""
-    for script in refused:
-        attempt = script.attempt
-        last = attempt.steps[-1]
-        alone = train_alone(job.recipe_that_counts()).steps
-        share = count(step for step in job.steps if step.ended_at <= last.ended_at) / count(alone)
-        expected = alone[min(int(share * len(alone)), len(alone) - 1)].scheduled_rate
-        if attempt.recipe.rate_source != "own count" or last.scheduled_rate <= (1 + _LIMIT_TOLERANCE) * expected:
-            yield f"refusal: {script.process.name} has the rate {last.scheduled_rate:.3g}, one machine {expected:.3g}"
 
 
 def check_exits(job: Job) -> Iterator[str]:

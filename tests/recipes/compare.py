@@ -17,7 +17,7 @@ from fault_simulation.scheduler import scheduler
 from fault_simulation.threads import Thread
 
 from recipes import events
-from recipes.checks import Comparison, check_exits, check_refused_rates, count
+from recipes.checks import Comparison, check_exits
 from recipes.isolation import Terminals
 from recipes.job import Job
 from recipes.scenario import Scenario, draw_scenario
@@ -32,9 +32,9 @@ class Outcome:
     log: str = ""
 
 
-def compare(seed: int) -> Outcome:
+def compare(seed: int, draw: Callable[[int], Scenario] = draw_scenario) -> Outcome:
     """Run the job of a seed, and compare it with one machine."""
-    scenario = draw_scenario(seed)
+    scenario = draw(seed)
     outcome = Outcome(str(scenario))
     job = simulate(seed, scenario, lambda job: _operate(job, outcome))
     checksum = hashlib.sha256(repr([step[1:] for step in job.steps]).encode()).hexdigest()[:8]
@@ -77,10 +77,6 @@ def simulate(seed: int, scenario: Scenario, operate: Callable[[Job], None]) -> J
 def _operate(job: Job, outcome: Outcome) -> None:
     getattr(events, job.scenario.event)(job)
     job.wait_until(lambda: not job.running)
-    if refused := [script for script in job.scripts if script.has_said("no learner's count has kept up")]:
-        outcome.problems += check_refused_rates(job, refused)
-        outcome.summary += f", refused after {count(job.steps)} examples"
-        return
     for program in job.running:
         scheduler.note(f"{program.process.name} waits at\n{program.stack}")
     outcome.problems += check_exits(job)

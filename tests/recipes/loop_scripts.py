@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 from accelerate import Accelerator
+from fault_simulation.scheduler import scheduler as clock
 from torch.utils.data import DataLoader
 from transformers import get_scheduler
 
@@ -87,6 +88,7 @@ class _Script:
         if not self.accelerator.sync_gradients:
             return
         self.step += 1
+        self.attempt.counts.append((clock.now, self.step))
         if self.recipe.save_steps and self.step % self.recipe.save_steps == 0:
             self.save_checkpoint()
         if self.recipe.saves_in_loop and self.step == self.max_steps:

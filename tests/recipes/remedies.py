@@ -42,9 +42,7 @@ def divided_batch(job: Job) -> Expected:
     _read(job, "restart the learners with HF_DILOCO_DIVIDE_BATCH=on")
     recipe = job.scenario.recipe
     _restart(job, recipe, divide_batch="on")
-    # A loop that counts its steps and has no accumulation stays eight of them ahead.
-    num_steps = _NUM_STEPS + (8 if recipe.shape == "break" else 0)
-    return Expected(num_examples=num_steps * recipe.step_size, batch_size=recipe.step_size)
+    return Expected(num_examples=_NUM_STEPS * recipe.step_size, batch_size=recipe.step_size)
 
 
 def edited_loop(job: Job) -> Expected:
@@ -91,9 +89,8 @@ def stated_batch(job: Job) -> Expected:
     _stop(job)
     job.start_syncer(recipe_batch_size=size)
     job.join(second)
-    # The new size applies to the remaining steps. Loops that cannot divide theirs have added examples instead.
-    is_undivided = first.recipe.shape == "by hand"
-    num_done = len(job.scripts[0].attempt.steps) if is_undivided else count(job.steps) // (_BATCH // 2)
+    # The new size applies to the remaining steps.
+    num_done = count(job.steps) // (_BATCH // 2)
     return Expected(num_examples=count(job.steps) + (_NUM_STEPS - num_done) * _BATCH)
 
 
@@ -135,14 +132,6 @@ def scaled_rate(job: Job) -> Expected:
     return Expected(rate_factor=0.5)
 
 
-def rate_of_the_run(job: Job) -> Expected:
-    """Compute the rate from the run's step, after learners that cannot divide their batch have fallen behind."""
-    job.start()
-    _read(job, r"no learner's count has kept up.*hf_diloco\.recipe_step")
-    _restart(job, replace(job.scenario.recipe, rate_source="recipe_step"))
-    return Expected(2 * _NUM_STEPS, 2 * _NUM_EXAMPLES, rate_factor=math.sqrt(3))
-
-
 def rate_after_restart(job: Job) -> Expected:
     """Compute the rate from the run's step, after the only learner has started its count again."""
     (machine,) = job.scenario.machines
@@ -155,8 +144,8 @@ def rate_after_restart(job: Job) -> Expected:
     return Expected()
 
 
-def rate_of_the_epoch(job: Job) -> Expected:
-    """Change nothing, because a rate that follows the share of the epoch does not need all steps."""
+def rate_of_a_loop(job: Job) -> Expected:
+    """Change nothing, because a loop's steps and epochs follow the run."""
     job.start()
     _read(job, "The learning rate changes without a scheduler")
     return Expected(2 * _NUM_STEPS, 2 * _NUM_EXAMPLES, rate_factor=math.sqrt(3))
@@ -232,7 +221,6 @@ CASES = [
     Case(edited_loop, "by hand", 3, {"save_steps": 2}, states_length=True),
     Case(divided_batch, "trainer", 3, _WHOLE | _BY_STEPS | {"data": "stream"}),
     Case(divided_batch, "trainer", 3, _WHOLE | _BY_STEPS | {"data": "files"}),
-    # To give back what its whole batches have added, this loop needs parts below its share of the batch.
     Case(divided_batch, "break", 3, _WHOLE | _BY_STEPS | {"batch_size": 2 * _BATCH, "num_rows": 2000}),
     Case(epochs_of_accumulating_loop, "by hand", 3, _WHOLE),
     Case(explicit_epochs, "by hand", 3, {}),
@@ -245,8 +233,8 @@ CASES = [
     ),
     *(Case(follow, "trainer", 1, _BY_STEPS) for follow in (length_of_run, length_of_learner)),
     *(Case(follow, "explicit", 1, _BY_STEPS) for follow in (length_of_run, length_of_learner)),
-    Case(rate_of_the_run, "epochs", 3, _WHOLE | {"num_rows": _NUM_EXAMPLES, "rate_source": "own count"}, True),
-    Case(rate_of_the_epoch, "epochs", 3, _WHOLE | {"num_rows": _NUM_EXAMPLES, "rate_source": "epoch"}, True),
+    Case(rate_of_a_loop, "epochs", 3, _WHOLE | {"num_rows": _NUM_EXAMPLES, "rate_source": "own count"}, True),
+    Case(rate_of_a_loop, "epochs", 3, _WHOLE | {"num_rows": _NUM_EXAMPLES, "rate_source": "epoch"}, True),
     Case(rate_after_restart, "trainer", 1, _BY_STEPS | _DECAY_BY_CALLBACK),
 ]
 

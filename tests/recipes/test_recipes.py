@@ -12,7 +12,7 @@ SEEDS = {
     "the first attempt runs out of memory": 233,
     "a late machine searches for its batch size": 1089,
     "a loop with a break loses its partner": 546,
-    "a loop cannot divide the steps that it counts": 1617,
+    "a loop cannot divide the steps that it counts": 2061,
     "a loop saves at its last step": 1372,
     "a late loop has steps left when the run ends": 1174,
     "a new run continues a checkpoint": 12588,
@@ -26,7 +26,7 @@ SEEDS = {
     "a loop that accumulates by hand resumes two batches before the end of an epoch": 61075,
     "a slow loop completes its steps alone": 20,
     "two machines divide three batches with an auxiliary loss": 199,
-    "loops that add examples have few passes over a stream": 50168,
+    "loops have few passes over a stream": 53923,
     "a slow loop resumes in a later epoch than its data": 50062,
     "a slow machine cannot read a long first lease": 50164,
     "equal machines read examples of different lengths": 50192,
@@ -38,6 +38,7 @@ SEEDS = {
     "the first leases of a slow loop that accumulates by hand have one batch": 960070,
 }
 NUM_REMEDY_CASES = 28
+NUM_LOOP_SEEDS = 20
 
 
 def run_seeds(*seeds: int | str) -> subprocess.CompletedProcess[str]:
@@ -52,6 +53,12 @@ def test_recipes_train_what_they_train_on_one_machine_and_a_seed_repeats():
     passed = [line for line in result.stdout.splitlines() if " passed: " in line and " examples" in line]
     assert len(passed) == len(SEEDS) + 1
     assert passed[-1] == passed[0]
+
+
+@pytest.mark.long
+def test_loops_take_all_of_their_steps_in_pace_with_the_run():
+    result = run_seeds("--loops", f"0:{NUM_LOOP_SEEDS}")
+    assert result.stdout.count(" passed: ") == NUM_LOOP_SEEDS, result.stdout + result.stderr
 
 
 @pytest.mark.long

@@ -1,6 +1,7 @@
 """Counts training tokens by hooking into the model's forward pass."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -53,6 +54,7 @@ class TokenCounter:
         self._main_input = getattr(model, "main_input_name", None) or "input_ids"
         self._handles: list[RemovableHandle] = []
         self._step = _Step()
+        self._is_paused = False
         self._has_seen_batch = False  # since count_unless_seen()
         self._ended: list[_Step] = []  # not returned yet
         # The latest batch of a compiled pass, paired with the earlier ones. Dynamo would recompile as a list grows.
@@ -72,6 +74,16 @@ class TokenCounter:
         """Remove the hooks that count tokens."""
         while self._handles:
             self._handles.pop().remove()
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Ignore the batches inside the block, which are not trained on."""
+        self._is_paused = True
+        try:
+            yield
+        finally:
+            self._count_compiled()
+            self._is_paused = False
 
     def count_unless_seen(self, batch: Any) -> None:
         """Count a dataloader's batch if the hook has seen none since the last call, as after ``model.forward()``."""
@@ -139,6 +151,8 @@ class TokenCounter:
             self._count(inputs)
 
     def _count(self, inputs: Mapping[str, Any]) -> None:
+        if self._is_paused:
+            return
         self._has_seen_batch |= self._num_samples(inputs) > 0
         if self.on_inputs is not None:
             self.on_inputs(inputs)

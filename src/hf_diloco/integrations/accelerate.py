@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -20,6 +21,8 @@ from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.checkpoints import LoopCheckpoints
 from hf_diloco.integrations.loop.corrections import EarlyCorrections
 from hf_diloco.integrations.loop.data import LoopData
+from hf_diloco.integrations.loop.empty_steps.counting import LoopCount
+from hf_diloco.integrations.loop.empty_steps.steps import EmptySteps
 from hf_diloco.integrations.loop.length import given_length
 from hf_diloco.integrations.loop.loaders import Batches, OwnBatches, find_original, intercept, set_pass_length
 from hf_diloco.integrations.loop.models import is_in_training_mode
@@ -36,6 +39,7 @@ from hf_diloco.integrations.shared.setup.arguments import check_loop, epochs_of,
 from hf_diloco.integrations.shared.setup.learner_id import become_learner
 from hf_diloco.integrations.shared.setup.refusals import say
 from hf_diloco.learner.optimizer.step_hooks import around_steps
+from hf_diloco.learner.optimizer.warm_up import has_optimizer_state
 from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.libraries import private_names
 from hf_diloco.links.base import LearnerLink
@@ -82,6 +86,7 @@ class DiLoCo:
         model: The prepared model.
         optimizer: The prepared optimizer.
         scheduler: A per-step learning rate scheduler, created as without DiLoCo. Do not pass a per-epoch scheduler.
+            Without one, a loop over ``dataloader`` that lags takes empty steps, which keep its own count with the run.
         plugin: The syncer's address and this learner's id. Defaults to the ``HF_DILOCO_*`` environment variables.
         total_steps: The length of the run in optimizer steps. Defaults to the syncer's setting.
         num_epochs: The length of the run in passes over ``dataloader`` by all learners together. Cannot be combined
@@ -156,6 +161,9 @@ class DiLoCo:
         self._was_in_training_mode = False
         self._trusts_mode = True  # until the script trains in a pass that began in evaluation mode
         self._is_evaluating = False  # in such a pass
+        self._empty_steps: EmptySteps | None = None
+        self._count: LoopCount | None = None
+        self._has_skipped_update = False  # of an empty step, since the latest call of `step`
         self._is_within_pass = False  # The dataloader of the latest step had more batches.
         with private_names():
             self._register()
@@ -181,6 +189,7 @@ class DiLoCo:
         setup = self._setup
         # In a later block, a copy of the weights has followed the steps of the earlier ones.
         missed = self._missed_training = MissedTraining(setup.model) if self._session is None else None
+        has_own_checkpoint = not self._loaded and has_optimizer_state(inner_optimizer(setup.optimizer))
         with private_names():
             session = LoopSession(setup, self._loaded)
         if missed is not None:
@@ -196,6 +205,7 @@ class DiLoCo:
             if isinstance(setup.optimizer, AcceleratedOptimizer):  # Others may be wrapped by one that edits weights.
                 cleanup.override(setup.optimizer, "step", self._optimizer_step)
                 vars(setup.optimizer.step)["_wrapped_by_lr_sched"] = True  # otherwise a scheduler warns of the override
+            self._keep_pace(session, cleanup, has_own_checkpoint=has_own_checkpoint)
             self._cleanup = cleanup.pop_all()
         self._session = session
         self._early_corrections = EarlyCorrections(session.member)
@@ -208,6 +218,18 @@ class DiLoCo:
         self._watches_scheduler = num_steps(setup.scheduler) == 0
         self._scheduler_step: int | None = None  # after the first update, until the second
         return self
+
+    def _keep_pace(self, session: LoopSession, hooks: Hooks, *, has_own_checkpoint: bool) -> None:
+        """Let a loop take empty steps if its rate may follow its own count, and its only optimizer can skip them."""
+        setup = self._setup
+        self._empty_steps = self._count = None
+        if setup.scheduler is not None or session.data is None or setup.accelerator._optimizers != [setup.optimizer]:
+            return
+        self._empty_steps = EmptySteps(session, [setup.optimizer], hooks)
+        is_count_known = not any(session.member.data.gather(has_own_checkpoint))
+        self._count = LoopCount(
+            session, self._empty_steps, lambda: 0, has_resumed=bool(self._loaded), is_count_known=is_count_known
+        )
 
     def step(self, loss: float | torch.Tensor | None = None) -> bool:
         """Send and apply the fragments that are due. Call this after every batch, at the end of the loop body.
@@ -235,6 +257,11 @@ class DiLoCo:
 
     @uncompiled
     def _step(self, session: LoopSession, loss: float | torch.Tensor | None) -> bool:
+        has_skipped_update, self._has_skipped_update = self._has_skipped_update, False
+        if has_skipped_update or self._is_in_empty_step:
+            return not session.member.has_ended
+        if self._count is not None:
+            self._count.after_training()
         is_update = session.num_pending > 0 and not session.member.has_ended
         if is_update:
             self._check_scheduler()
@@ -276,6 +303,10 @@ class DiLoCo:
                 self._check_later_saves(self._session)
             elif self._session is not None:
                 self._session.close(error)
+
+    @property
+    def _is_in_empty_step(self) -> bool:
+        return self._empty_steps is not None and self._empty_steps.is_active
 
     def _end_training(self, session: LoopSession) -> None:
         member = session.member
@@ -365,7 +396,12 @@ class DiLoCo:
             return self._evaluation_batches(loader, own_batches, data, num_skipped)
         self._is_evaluating = False
         data.check_previous_pass()
-        return data.batches(num_skipped)
+        return self._training_batches(data, num_skipped)
+
+    def _training_batches(self, data: LoopData, num_skipped: int) -> Batches:
+        if self._count is not None:
+            self._count.begin_pass()
+        return data.batches(num_skipped, self._count)
 
     def _evaluation_batches(self, loader: Any, own_batches: OwnBatches, data: LoopData, num_skipped: int) -> Batches:
         """Yield the dataloader's own batches. If the script trains on one, continue with this learner's share."""
@@ -382,7 +418,7 @@ class DiLoCo:
         finally:
             self._is_evaluating = False
         loader.end()  # Accelerate does this only after the last batch.
-        yield from data.batches(num_skipped + num_read)
+        yield from self._training_batches(data, num_skipped + num_read)
 
     def _in_training_mode(self) -> bool:
         is_training = is_in_training_mode(extract_model_from_parallel(self._setup.model, keep_torch_compile=False))
@@ -390,12 +426,20 @@ class DiLoCo:
         return is_training
 
     def _backward(self, backward: Callable[..., Any], loss: Any, **kwargs: Any) -> Any:
-        self._trusts_mode &= not self._is_evaluating
-        if self._session and self._session.data:
-            self._session.data.mark_trained()
+        if not self._is_in_empty_step:
+            self._trusts_mode &= not self._is_evaluating
+            if self._session and self._session.data:
+                self._session.data.mark_trained()
+            if self._count is not None:
+                self._count.after_training()
+        if self._empty_steps is not None:
+            return self._empty_steps.backward(partial(backward, **kwargs), loss)
         return backward(self._session.scaled(loss) if self._session else loss, **kwargs)
 
     def _optimizer_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self._empty_steps is not None and self._empty_steps.is_active:
+            self._has_skipped_update = self._empty_steps.skip_optimizer_step()
+            return None
         result = step(*args, **kwargs)
         self._after_optimizer_step()
         return result
@@ -404,6 +448,8 @@ class DiLoCo:
     def _after_optimizer_step(self) -> None:
         session = self._session
         if session is not None and session.num_pending and not session.member.has_ended:
+            if self._count is not None and self._setup.accelerator.sync_gradients:
+                self._count.after_update()
             self._early_corrections.after_optimizer_step(self._num_trained + session.num_pending)
 
     def _guard_checkpoints(self) -> None:

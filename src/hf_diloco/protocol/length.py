@@ -221,10 +221,9 @@ class RecipeSteps(RunLength):
 
 @dataclass(frozen=True)
 class LoopSteps(RecipeSteps):
-    """The steps of a recipe whose script takes all of them, so that the run is not shortened.
+    """The steps of a recipe that the run counts by its fastest learner, as it began with loops without empty steps.
 
-    Steps after the end would cost the same time, and turn a moving average into the last weights. Learners that cannot
-    divide their steps any further therefore train more examples than the recipe.
+    Learners that cannot divide their steps any further train more examples than the recipe.
     """
 
     @property

@@ -45,7 +45,7 @@ class StepSpec(NamedTuple):
         num_parts: The batches that it accumulates, or 1 if none of them can be left out.
         is_scalable: Whether the optimizer may be scaled with the combined batch.
         may_shrink: Whether the script lowers its batch when it runs out of memory.
-        takes_all_steps: Whether the script runs to its own last step, however soon the recipe's examples are trained.
+        takes_all_steps: Whether the script trains in each of its steps, however soon the recipe's examples are trained.
         device_batch: The examples of a batch on one device, or 0 if that is unknown.
         num_by_hand: How many declared steps a loop accumulates by its own count, or 0 until the learner has seen that.
         counts_by_itself: Whether a loop decides when to step, instead of ``accelerator.accumulate``.

@@ -71,3 +71,21 @@ def test_two_rank_learner_matches_plain_loop(start_run: Any, tmp_path: Path, kin
     assert account["steps"] == STEPS
     assert account["tokens_trained"] == sum(result["tokens"] for result in ours)
     assert account["tokens_merged"] == pytest.approx(account["tokens_trained"], abs=1)
+
+
+@pytest.mark.parametrize("kind", ["plain", "fsdp2", "zero2"])
+def test_empty_steps_of_two_ranks_do_not_change_the_training(start_run: Any, tmp_path: Path, kind: str) -> None:
+    if kind == "zero2":
+        pytest.importorskip("deepspeed", reason="DeepSpeed is not installed: pip install -e '.[dev-long]'")
+    options = {"launcher": TWO_RANKS, "max_steps": STEPS, "kind": kind, "api": "lagging"}
+    plain = start_script(tmp_path, "plain", {}, script=SCRIPT, **options)
+    run = start_run(script=SCRIPT, num_fragments=4, sync_every=4, outer_lr=1.0, outer_momentum=0.0, wire_format="fp32")
+    for process in (plain, run.start_learner(0, **options), run.syncer):
+        assert process.wait() == 0, process.tail()
+
+    ours, theirs = torch.load(run.path / "learner-0.0.pt"), torch.load(tmp_path / "plain.0.pt")
+    assert ours["updates"] > theirs["updates"] == STEPS
+    movement = flat(theirs["values"]) - flat(theirs["start"])
+    assert float((flat(ours["values"]) - flat(theirs["values"])).norm()) <= 1e-4 * float(movement.norm())
+    (account,) = run.status()["learners"]
+    assert (account["steps"], account["tokens_trained"]) == (STEPS, 2 * theirs["tokens"])

@@ -12,7 +12,7 @@ from diffusers import DDPMScheduler, UNet2DModel
 from diffusers.loaders import PeftAdapterMixin
 from diffusers.optimization import get_scheduler
 from diffusers.training_utils import EMAModel
-from recording import record
+from recording import TrainedBatches
 from torch.utils.data import DataLoader
 
 
@@ -57,9 +57,10 @@ def main(args):
         accelerator.print(f"Resuming from step {global_step}")
         accelerator.load_state(os.path.join(args.output_dir, found[-1]))
 
+    trained = TrainedBatches(accelerator, optimizer)
     for _ in range(global_step // steps_per_epoch, args.num_train_epochs):
         for numbers, images in dataloader:
-            record(accelerator, examples=numbers.tolist(), rate=lr_scheduler.get_last_lr()[0])
+            trained.add(examples=numbers.tolist(), rate=lr_scheduler.get_last_lr()[0])
             with accelerator.accumulate(unet):
                 latents = encoder(images)
                 noise = torch.randn_like(latents)

@@ -7,7 +7,7 @@ import os
 import torch
 from accelerate import Accelerator
 from accelerate.utils import set_seed
-from recording import record
+from recording import TrainedBatches, record
 from torch.utils.data import DataLoader
 from transformers import LlamaConfig, LlamaForCausalLM, default_data_collator, get_scheduler
 
@@ -53,6 +53,7 @@ if completed_steps:
 starting_epoch, resume_step = divmod(completed_steps, steps_per_epoch)
 
 record(accelerator, eval_loss=evaluate())
+trained = TrainedBatches(accelerator, optimizer)
 for epoch in range(starting_epoch, args.num_train_epochs):
     model.train()
     active_dataloader = train_dataloader
@@ -60,7 +61,7 @@ for epoch in range(starting_epoch, args.num_train_epochs):
         num_batches = resume_step * args.gradient_accumulation_steps
         active_dataloader = accelerator.skip_first_batches(train_dataloader, num_batches)
     for batch in active_dataloader:
-        record(accelerator, examples=batch["input_ids"][:, 0].tolist(), rate=lr_scheduler.get_last_lr()[0])
+        trained.add(examples=batch["input_ids"][:, 0].tolist(), rate=lr_scheduler.get_last_lr()[0])
         with accelerator.accumulate(model):
             accelerator.backward(model(**batch).loss)
             optimizer.step()

@@ -21,3 +21,23 @@ def record(accelerator, **values):
             pass
     with path.open("a") as file:
         print(json.dumps(values), file=file)
+
+
+class TrainedBatches:
+    """Records the batches of a loop when they have led to an update, which those of an empty step do not."""
+
+    def __init__(self, accelerator, optimizer):
+        self._accelerator = accelerator
+        self._pending = []
+        optimizer.optimizer.register_step_post_hook(self._after_step)
+
+    def add(self, **values):
+        """Call this before a batch is trained on."""
+        if self._accelerator.sync_gradients:
+            self._pending.clear()
+        self._pending.append(values)
+
+    def _after_step(self, optimizer, *_):
+        if any(one.grad is not None for group in optimizer.param_groups for one in group["params"]):
+            for values in self._pending:
+                record(self._accelerator, **values)

@@ -75,7 +75,7 @@ def test_loop_that_saves_within_its_epochs_reaches_its_last_save(run, accelerato
         if not interval:
             script.accelerator.save_model(script.model, tmp_path / "out")
     attached.loop_of(script.accelerator).training.after_script()
-    assert len(script.rates) == NUM_EPOCHS * PER_EPOCH - (0 if interval else 2)
+    assert len(script.rates) == NUM_EPOCHS * PER_EPOCH
     assert_holds_global(run, script.model)
     torch.testing.assert_close(load_file(tmp_path / "out/model.safetensors"), script.model.state_dict(), rtol=0, atol=0)
     assert "last known save" not in capsys.readouterr().err

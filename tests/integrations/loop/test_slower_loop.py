@@ -5,8 +5,8 @@ import json
 from types import SimpleNamespace
 
 import pytest
-import torch
-from test_attached_loop import NUM_EPOCHS, PER_EPOCH, Script, accelerator, assert_rejected  # noqa: F401
+from safetensors.torch import load_file
+from test_attached_loop import NUM_EPOCHS, PER_EPOCH, Script, accelerator  # noqa: F401
 from torch.optim.swa_utils import AveragedModel
 
 from hf_diloco.integrations.loop import after_run, attached
@@ -50,44 +50,17 @@ def test_loop_reaches_its_last_step_with_the_final_model(script, scripted, capsy
     assert WARNING not in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("interval", [1, 4])
-@pytest.mark.parametrize("is_in_place", [True, False])
-def test_loop_ends_at_the_first_update_of_its_average_and_is_told(script, capsys, is_in_place, interval):
-    module = AveragedModel(script.model)
-    tensors = copy.deepcopy(dict(script.model.named_parameters()))
-
-    @torch.no_grad()
-    def update():
-        if len(script.rates) % interval:
-            return
-        if is_in_place:
-            module.update_parameters(script.model)
-        else:
-            tensors.update({name: tensors[name].lerp(value, 1e-4) for name, value in script.model.named_parameters()})
-
-    train_and_exit(script, update)
-    first_update_after_run = (NUM_TRAINED // interval + 1) * interval
-    assert len(script.rates) == first_update_after_run
-    assert WARNING in capsys.readouterr().err
-    attached.loop_of(script.accelerator).training.after_script()
-    assert WARNING not in capsys.readouterr().err
-
-
-@pytest.mark.parametrize("saves_after_loop", [False, True])
-def test_loop_with_an_average_fails_if_it_leaves_an_earlier_save(script, capsys, tmp_path, saves_after_loop):
+def test_loop_with_an_average_reaches_its_last_save(script, tmp_path):
     average = AveragedModel(script.model)
-    for _ in range(NUM_EPOCHS):
-        for batch in script.loader:
-            script.train_on(batch)
-            average.update_parameters(script.model)
-            if len(script.rates) in (4, NUM_STEPS):
-                script.accelerator.save_model(script.model, tmp_path / "out")
-    end = attached.loop_of(script.accelerator).training.after_script
-    if saves_after_loop:
-        script.accelerator.save_model(script.model, tmp_path / "out")
-        end()
-    else:
-        assert_rejected(capsys, end, "also save after the loop")
+
+    def after_step():
+        average.update_parameters(script.model)
+        if len(script.rates) in (4, NUM_STEPS):
+            script.accelerator.save_model(script.model, tmp_path / "out")
+
+    train_and_exit(script, after_step)
+    assert average.n_averaged == NUM_STEPS
+    assert (load_file(tmp_path / "out" / "model.safetensors")["0.weight"] == 0.25).all()
 
 
 @pytest.mark.parametrize("step_seconds", [60, 0.5])

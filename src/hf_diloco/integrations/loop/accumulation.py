@@ -6,7 +6,7 @@ from typing import Any
 
 from accelerate.utils import DistributedType
 
-from hf_diloco.integrations.loop.budget import StepBudget
+from hf_diloco.integrations.loop.empty_steps.pace import LoopBudget
 from hf_diloco.integrations.loop.observed_step import ObservedStep
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
@@ -43,7 +43,7 @@ class DividedAccumulation:
     """
 
     def __init__(
-        self, accelerator: Any, optimizer: Any, member: Membership, step: ObservedStep, budget: StepBudget, hooks: Hooks
+        self, accelerator: Any, optimizer: Any, member: Membership, step: ObservedStep, budget: LoopBudget, hooks: Hooks
     ) -> None:
         step.is_divided = member.division.step.num_parts > 1
         self._step = step
@@ -75,6 +75,12 @@ class DividedAccumulation:
         if not self._is_step_due:
             self._keep_whole()
         self._is_step_due = False
+
+    def after_empty_step(self) -> None:
+        """Record a step of one batch, whose update was left out."""
+        self._is_step_due = False
+        if self._step.is_divided:
+            self.num_spare_batches += int(self._accelerator.gradient_accumulation_steps) - 1
 
     def scaled(self, loss: Any) -> Any:
         """Return the loss to pass to ``accelerator.backward``, which divides it by the script's number of batches."""
@@ -112,17 +118,19 @@ class DividedAccumulation:
 
     def _wanted_share(self) -> float:
         position, schedule = self._member.position, self._member.learner.schedule
+        budget = self._budget
         if position.is_by_epochs and self._step.num_by_hand > 1:  # Its length was planned in batches.
-            budget = StepBudget(self._budget.num_steps // self._step.num_by_hand, self._budget.num_taken)
+            budget = LoopBudget(budget.num_steps // self._step.num_by_hand, budget.num_taken)
             budget.has_longer_steps = False
-            return budget.share_with_reserve(schedule, position.share)
         if position.is_by_epochs:
-            return self._budget.share_with_reserve(schedule, position.share)
-        if not position.counts_recipe_steps:
+            share = budget.share_with_reserve(schedule, position.share)
+        elif position.counts_recipe_steps:
+            # Before this process has had another share, `count_examples` would take a short step for a whole one.
+            self._has_divided |= schedule.batch_share != 1
+            share = budget.share_until_last_step(schedule, has_divided=self._has_divided)
+        else:
             return schedule.batch_share
-        # Before this process has had another share, `count_examples` would take a short step for a whole one.
-        self._has_divided |= schedule.batch_share != 1
-        return self._budget.share_until_last_step(schedule, has_divided=self._has_divided)
+        return max(share, budget.min_share(position.share))
 
     def _keep_whole(self) -> None:
         if self._step.is_divided:

@@ -6,12 +6,9 @@ gradients of that step. The script thus reaches its end quickly, with the final 
 `while step < max_steps` may start many more epochs than the run had. From the third extra epoch on, each epoch has
 twice as many discarded steps as the one before, so that the loop needs few epochs to reach its step count.
 
-With a recipe by steps, a loop may save at its last step, so the dataloader yields batches until it has got there. These
-steps would erase a moving average of the weights, so they end as soon as the script updates one. In a run by epochs, a
-loop ends a few steps early, which it keeps in reserve. If it saves its model in the middle of epochs, it takes them
-too, and any others that it lacks because it is slow or has restarted.
+The script first takes the steps that its count lacks, as empty steps. See :mod:`.empty_steps`.
 
-A slow or restarted learner may have most of those steps left. If the learners of `hf-diloco launch` share their
+A learner that joins at the very end has most of them left. If the learners of `hf-diloco launch` share their
 directories, such a learner exits as soon as another one has saved the result and completed the script.
 
 All of this concerns the run's optimizer. A pass in which it takes no step is complete, and so is a later stage that
@@ -27,12 +24,11 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from accelerate.utils import DistributedType, broadcast_object_list, gather_object
+from accelerate.utils import DistributedType, broadcast_object_list
 
 from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.loop.loaders import OwnBatches, set_pass_length
-from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
-from hf_diloco.integrations.loop.weight_copies import WeightCopies
+from hf_diloco.integrations.loop.session import LoopSetup
 from hf_diloco.integrations.shared.membership import inner_optimizer
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.saving.saves import shares_directory
@@ -53,9 +49,7 @@ class AfterRun:
 
     def __init__(self, setup: LoopSetup, hooks: Hooks, run_key: str = "") -> None:
         self.has_saved = False  # the final global model
-        self.keeps_average = False
         self.has_later_stage = False
-        self._copies: WeightCopies | None = None
         self.inner = inner_optimizer(setup.optimizer)
         self._setup = setup
         self._run_key = run_key
@@ -86,35 +80,13 @@ class AfterRun:
                 return
             set_pass_length(self._setup.dataloader, None)
 
-    def batches_until_last_step(self, own_batches: OwnBatches, session: LoopSession) -> Iterator[Any]:
-        """Yield batches until the script has counted all its steps or has updated a moving average."""
-        accelerator, budget = self._setup.accelerator, session.budget
-        copies = self._copies = self._copies or WeightCopies(self._setup.model)
-        # Other learners trained part of each epoch, so the script's remaining steps may need several passes.
-        has_stepped = True
-        while has_stepped:
-            has_stepped = False
-            for batch in own_batches():
-                num_left = budget.num_left
-                if session.observed.is_divided:
-                    # One batch is enough for a step whose gradients are discarded.
-                    accelerator.step = int(accelerator.gradient_accumulation_steps) - 1
-                yield batch
-                if budget.num_left == num_left:
-                    continue
-                has_stepped = True
-                self.keeps_average = any(gather_object([copies.have_changed()]))
-                if self.keeps_average or budget.num_left <= 0:
-                    self._setup.dataloader.end()
-                    return
-
     def backward(self, backward: Callable[[], Any]) -> Any:
         """Run a backward pass, then restore buffers that the forward pass changed, such as BatchNorm statistics."""
         if self.has_later_stage:
             return backward()
         say_once("the run has ended, so the remaining steps of this loop do not change the model.")
         result = None if self._is_deepspeed else backward()  # DeepSpeed updates the model in its backward pass
-        self._restore_buffers()
+        self.restore_buffers()
         return result
 
     def after_extra_step(self, num_steps_left: int) -> None:
@@ -150,14 +122,15 @@ class AfterRun:
     def _is_result_saved(self) -> bool:
         return self._markers is not None and self._markers.is_saved(self._run_key)
 
-    def _restore_buffers(self) -> None:
+    def restore_buffers(self) -> None:
+        """Undo what a forward pass has changed, such as BatchNorm statistics."""
         for buffer, value in self._buffers:
             buffer.data.copy_(value)
 
     def _drop_gradients(self) -> None:
         if self.has_later_stage:
             return
-        self._restore_buffers()
+        self.restore_buffers()
         for group in self.inner.param_groups:
             for parameter in group["params"]:
                 parameter.grad = None

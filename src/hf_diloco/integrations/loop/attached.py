@@ -320,7 +320,7 @@ class AttachedLoop:
         self._has_trained = True
         if self.training is None:
             return backward(loss, **kwargs)
-        return self.training.backward(partial(backward, self.training.session.scaled(loss), **kwargs), loss)
+        return self.training.backward(partial(backward, **kwargs), loss)
 
     @uncompiled
     def _save_state(self, save_state: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:

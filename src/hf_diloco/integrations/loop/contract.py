@@ -67,9 +67,13 @@ class Contract:
         self._last_pass = 0
         self.has_loaded = self.is_broken = False
 
+    def passes_with(self, pass_number: int) -> int:
+        """Return the number of passes that have trained, if the one with this number does so too."""
+        return self._num_passes + (pass_number != self._last_pass)
+
     def check_step(self, pass_number: int, *, has_switched_loaders: bool) -> None:
         """Check an optimizer step before it is taken."""
-        self._num_passes += pass_number != self._last_pass
+        self._num_passes = self.passes_with(pass_number)
         self._last_pass = pass_number
         if self.has_loaded:
             self._reject(

@@ -4,14 +4,27 @@ import copy
 import math
 from collections import deque
 from collections.abc import Generator
-from itertools import count
-from typing import Any
+from contextlib import closing
+from typing import Any, Protocol
 
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.integrations.loop.loaders import set_pass_length
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.learner.data.feed import SpanFeed
+
+
+class Padding(Protocol):
+    """The source of the batches that a loop receives again, for its empty steps."""
+
+    def batches_that_are_due(self) -> Generator[Any]:
+        """Yield the batches that follow the latest new one."""
+
+    def before_batch(self, batch: Any) -> None:
+        """Record a new batch."""
+
+    def num_expected_batches(self, end_share: float, num_new_batches: int) -> int:
+        """Estimate how many batches it adds until the run reaches ``end_share``."""
 
 
 class LoopData:
@@ -35,16 +48,12 @@ class LoopData:
         may_skip: Whether the script may skip batches. If True, the first step's batches repeat until it trains on them.
         counts_passes: Whether the script is known to start at the first epoch of the run. If True, a pass that would be
             empty uses one step of data from the next epoch, so that the script's epoch counter stays correct.
-        num_updates_in_pass: The optimizer steps that the loop has taken since the latest pass began.
-        doubles_length: Whether ``len(dataloader)`` is twice its estimate. See :mod:`.own_count`.
     """
 
     def __init__(self, accelerator: Any, dataloader: Any, member: Membership, first_epoch: int = 0) -> None:
         assert member.feed is not None
         self.may_skip = member.learner.global_step > 0
         self.counts_passes = False
-        self.num_updates_in_pass = 0
-        self.doubles_length = False
         self.epoch = first_epoch  # the index of the epoch that the latest pass has read
         self.batch: Batch | None = None  # the latest one that the loop has received
         self._accelerator = accelerator
@@ -105,7 +114,6 @@ class LoopData:
         """Record that a batch has been trained on."""
         self.mark_trained()
         self._has_stepped |= has_stepped
-        self.num_updates_in_pass += has_stepped
         self.may_skip = False
 
     def check_reads(self) -> None:
@@ -129,7 +137,7 @@ class LoopData:
                 "the run's epochs. Put such a pass, including its `for` line, inside `with torch.no_grad():`."
             )
 
-    def batches(self, num_skipped: int = 0) -> Generator[Any]:
+    def batches(self, num_skipped: int = 0, padding: Padding | None = None) -> Generator[Any]:
         """Yield one dataloader pass. If the run length is set in steps, the pass is ``num_skipped`` batches shorter."""
         if not self.counts_passes:
             self.epoch = max(self.epoch, self._feed.next_epoch)
@@ -138,11 +146,12 @@ class LoopData:
         self._put_back()
         self._is_probing = self._is_in_pass = True
         self._has_completed_pass = False
-        self.num_updates_in_pass = 0
         self._pass_end_step = None
         self._loader.begin()
         try:
-            for number in count(num_skipped + 1):
+            number = num_skipped
+            while True:
+                number += 1
                 if (batch := self._next_batch()) is None:
                     return
                 if self._ends_with_stream and batch.epoch > self.epoch:
@@ -156,21 +165,49 @@ class LoopData:
                 self._loader.end_of_dataloader = is_last  # accelerator.accumulate then completes the step
                 if self._member.position.is_by_epochs:
                     num_left = self._num_batches_after(batch, number)
-                    length = (number + num_left) * (2 if self.doubles_length and num_left else 1)
+                    if padding is not None and num_left:
+                        num_left += padding.num_expected_batches(self._end_share(batch), num_left + 1)
                     # A script that only inspects a batch may still compute its length from the dataloader.
-                    set_pass_length(self._loader, None if self._is_probing and num_left else length)
+                    set_pass_length(self._loader, None if self._is_probing and num_left else number + num_left)
                 self.batch = batch
                 self._has_stepped = False
                 self._is_reading_ahead = True
                 if self._is_probing:
                     self._untrained.append(batch)
+                if padding is not None:
+                    padding.before_batch(batch.inputs)
                 yield copy.copy(batch.inputs) if self._is_probing else batch.inputs  # the loop may pop its labels
                 if self._ends_pass(is_last, number):
                     self._has_completed_pass = True
                     return
+                if padding is not None:
+                    number = yield from self._repeated_batches(padding, number)
+                    if self._has_completed_pass:
+                        return
         finally:
             self._is_in_pass = False
             self._loader.end()
+
+    def _repeated_batches(self, padding: Padding, number: int) -> Generator[Any, None, int]:
+        """Yield the batches of the empty steps that follow batch ``number`` of the pass, and return the last number."""
+        has_fixed_length = not (self._member.position.is_by_epochs or self._ends_with_stream)
+        with closing(padding.batches_that_are_due()) as batches:
+            for inputs in batches:
+                number += 1
+                is_last = self._loader.end_of_dataloader = has_fixed_length and number >= len(self._loader)
+                if self._member.position.is_by_epochs:  # A new batch follows.
+                    set_pass_length(self._loader, max(len(self._loader), number + 1))
+                yield inputs
+                if is_last:
+                    self._has_completed_pass = True
+                    break
+        return number
+
+    def _end_share(self, batch: Batch) -> float:
+        """Return the share of a run by epochs at which the epoch of a batch ends."""
+        spec = self._feed.spec
+        assert spec.epoch_size is not None
+        return min((batch.epoch + 1) * spec.epoch_size / spec.limit, 1)
 
     def _put_back(self) -> None:
         self._returned.extendleft(reversed(self._untrained))

@@ -35,6 +35,11 @@ class ObservedStep:
         """Whether the loop has shown how many batches it accumulates."""
         return self._is_known
 
+    @property
+    def count_varies(self) -> bool:
+        """Whether the loop has since changed that number, as in a warm-up of the batch."""
+        return self._num_other_counts == _NUM_LASTING_UPDATES
+
     def count_in(self, num_batches: int) -> int:
         """Return how many of the accelerator's steps an update with this many batches has."""
         return 1 if self.is_divided else max(num_batches // int(self._accelerator.gradient_accumulation_steps), 1)
@@ -96,5 +101,4 @@ class ObservedStep:
     def _report(self) -> None:
         counts_by_itself = self._is_out_of_step or self.num_by_hand > 1 or not self._uses_accumulate
         num_by_hand = self.num_by_hand if self._is_known else 0
-        count_varies = self._num_other_counts == _NUM_LASTING_UPDATES
-        self._member.learner.record_observed_step(num_by_hand, counts_by_itself, count_varies)
+        self._member.learner.record_observed_step(num_by_hand, counts_by_itself, self.count_varies)

@@ -3,6 +3,7 @@
 ``DiLoCo.step`` does not count an optimizer step that fp16 loss scaling has skipped.
 """
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,12 +21,12 @@ from hf_diloco.data.sources.inspection import NotDistributableError, source_of
 from hf_diloco.data.sources.samplers import reseed
 from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.loop.accumulation import DividedAccumulation, loop_step
-from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.loop.corrections import Corrections
 from hf_diloco.integrations.loop.data import LoopData
+from hf_diloco.integrations.loop.empty_steps.pace import LoopBudget
 from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.loop.observed_step import ObservedStep
-from hf_diloco.integrations.loop.own_count import OwnCount
+from hf_diloco.integrations.shared.lagging_rate import LaggingRate
 from hf_diloco.integrations.shared.late_loss import LateLoss
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
 from hf_diloco.integrations.shared.overrides import Hooks
@@ -55,7 +56,7 @@ class LoopSetup:
     dataloader: Any
     length: Length
     distributes: bool = False
-    takes_all_steps: bool = False  # The script does not ask whether the run has ended, and its caller counts its steps.
+    counts_steps: bool = True  # False if the caller counts them in `LoopSession.budget`
     scheduler: Any = None
     steps_scheduler: bool = True  # False if `LoopSchedule` does
     phases: tuple[int, int] = (0, 0)  # the steps of the warm-up and of the final decay, if they are fixed
@@ -77,6 +78,7 @@ class LoopSession:
         budget: The steps that the script counts.
         observed: The size of those steps.
         corrections: What the script writes into the weights between its steps.
+        keeps_pace: Returns whether the loop catches up with the run by empty steps.
         has_own_data: Whether the learner reads a partition, or is declared to have other data than the run.
     """
 
@@ -88,7 +90,7 @@ class LoopSession:
         self._loss = LateLoss()
         self._hooks = Hooks()
         self.accumulation: DividedAccumulation | None = None
-        step = loop_step(setup.accelerator, setup.dataloader)._replace(takes_all_steps=setup.takes_all_steps)
+        step = loop_step(setup.accelerator, setup.dataloader)
         script = JoiningScript(
             total_steps=setup.length.total_steps,
             steps_from_epochs=setup.length.num_epochs is not None or setup.length.is_inferred,
@@ -145,7 +147,11 @@ class LoopSession:
         self.corrections = Corrections(member)
         first_epoch = self._first_epoch(state)
         self.data = LoopData(setup.accelerator, setup.dataloader, member, first_epoch) if member.feed else None
-        self._own_count = OwnCount(member, self.budget, self.data)
+        self.keeps_pace: Callable[[], bool] = lambda: False
+        self._lagging_rate = LaggingRate(member, self.budget.max_lead)
+        self._num_missed = member.position.script_step - self.budget.num_taken
+        # In a run by epochs, a rate may also fall with the epochs, which the learners share.
+        member.learner.script_rate.falls_by_steps = not member.position.is_by_epochs
 
     def _reseed(self, dataloader: Any) -> None:
         """Reseed a dataloader with a per-learner seed that is preserved on resume."""
@@ -161,6 +167,17 @@ class LoopSession:
         if self.accumulation is not None:
             state.update(num_updates=self.budget.num_taken, num_spare_batches=self.accumulation.num_spare_batches)
         return plain(state)
+
+    def budget_in_updates(self) -> LoopBudget:
+        """Return :attr:`budget` in optimizer steps. A run by epochs counts each batch that is accumulated by hand."""
+        num_by_hand, num_epochs = self.observed.num_by_hand, self.setup.length.num_epochs
+        if not (self.member.position.is_by_epochs and num_epochs and num_by_hand > 1):
+            return self.budget
+        # The script may or may not take a step for the last batches of a pass.
+        per_pass = math.ceil(self.budget.num_steps / num_epochs / num_by_hand)
+        budget = LoopBudget(math.ceil(num_epochs * per_pass), self.budget.num_taken)
+        budget.has_longer_steps = False
+        return budget
 
     def scaled(self, loss: Any) -> Any:
         """Return the loss to pass to ``accelerator.backward``."""
@@ -188,15 +205,13 @@ class LoopSession:
             self.observed.after_batch(has_stepped=num_updates > 0, was_skipped=was_skipped)
         if not num_updates and at_update and was_skipped:
             member.step(was_skipped=True)
-        if not setup.takes_all_steps:
+        if setup.counts_steps:
             self.budget.num_taken += num_updates
-        elif member.position.counts_recipe_steps:
-            member.position.completes_own_steps = self.budget.is_nearly_spent
         with saving_on_failure(member, setup.save_checkpoint):
             continues = all(member.step(loss=self._loss.get()) for _ in range(num_updates))
         member.evaluate(member.shutdown.evaluate)
         if continues and num_updates:
-            self._own_count.after_updates(num_updates)
+            self._check_rate()
         if continues and num_updates and self.accumulation is not None:
             self.accumulation.plan_batches()
         if at_update:  # otherwise `after_micro_batch` decides
@@ -204,6 +219,14 @@ class LoopSession:
         if continues and setup.save_checkpoint is not None and member.learner.take_save_wanted():
             setup.save_checkpoint()
         return continues
+
+    def _check_rate(self) -> None:
+        """Limit the rate of a loop whose count is behind, and stop it if no count can catch up with the run."""
+        member = self.member
+        num_lacking = member.position.script_step - self._num_missed - self.budget.num_taken
+        member.learner.script_rate.lacks_steps = num_lacking > self.budget.max_lead
+        if not self.keeps_pace():
+            self._lagging_rate.check()
 
     def after_micro_batch(self) -> None:
         """Abandon a long step if the learner is being preempted. Call this on all ranks, between training batches."""
@@ -256,7 +279,7 @@ class LoopSession:
         counted_epoch = int((num_epochs or 0) * self.budget.num_taken / self.budget.num_steps)
         return max(state.get("epoch", 0), counted_epoch)
 
-    def _step_budget(self, state: dict[str, int]) -> StepBudget:
+    def _step_budget(self, state: dict[str, int]) -> LoopBudget:
         position = self.member.position
         num_steps = position.num_planned_steps or 1
         if position.has_fixed_steps and position.num_script_steps and self.member.has_peers():
@@ -267,7 +290,7 @@ class LoopSession:
         if "num_ranks" in state and self.setup.accelerator is not None:
             # An epoch of plain training on more ranks had fewer steps.
             epoch_step = state["num_updates"] * state["num_ranks"] // self.setup.accelerator.num_processes
-        return StepBudget(num_steps, state.get("num_updates", 0), epoch_step)
+        return LoopBudget(num_steps, state.get("num_updates", 0), epoch_step)
 
     def _source(self, group: ProcessGroup | None) -> Source:
         setup = self.setup

@@ -1,23 +1,23 @@
 """Manages an unmodified Accelerate loop from the moment it joins the run until the script ends."""
 
-import math
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
+from functools import partial
 from itertools import islice
 from typing import Any
 
 import torch
 from accelerate import Accelerator
-from accelerate.utils import gather_object
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.module_hooks import uncopied
 from hf_diloco.errors import ConfigError, IncompleteResultError, LearnerRefusedError, UnsupportedError
 from hf_diloco.integrations.loop.after_run import AfterRun
-from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.loop.contract import MAX_LOCAL_STEPS, SET_LENGTH, Contract
+from hf_diloco.integrations.loop.empty_steps.counting import LoopCount
+from hf_diloco.integrations.loop.empty_steps.steps import EmptySteps
 from hf_diloco.integrations.loop.final_save import ScriptSaves
 from hf_diloco.integrations.loop.length import Length, given_length, inferred_length
 from hf_diloco.integrations.loop.loaders import OwnBatches, set_pass_length
@@ -38,11 +38,11 @@ from hf_diloco.integrations.shared.schedules import check_scheduler
 from hf_diloco.integrations.shared.setup.refusals import is_training_step, reject, reject_loop, say
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.optimizer.joint import members_of
+from hf_diloco.learner.optimizer.warm_up import has_optimizer_state
 from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.target import LOOP_ATTACHED, NOT_ATTACHABLE
 from hf_diloco.processes.terminal import show
-from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 
 
 class AttachedTraining:
@@ -106,7 +106,7 @@ class AttachedTraining:
             dataloader=dataloader,
             length=scheduled if given == Length() else given,
             distributes=wants_distribution(distribute_data),
-            takes_all_steps=True,
+            counts_steps=False,
             scheduler=scheduler,
             steps_scheduler=False,
             phases=fixed_phases(scheduler, plugin),
@@ -117,6 +117,7 @@ class AttachedTraining:
         if loaded is None and spans_run and position > MAX_LOCAL_STEPS:  # the script has restored its scheduler itself
             loaded = {"num_updates": position, "global_step": position}
         self._has_resumed = loaded is not None
+        has_own_checkpoint = loaded is None and not num_updates and has_optimizer_state(inner_optimizer(optimizer))
         self._missed_training = MissedTraining(model)
         try:
             session = self.session = LoopSession(setup, loaded or {})
@@ -158,10 +159,20 @@ class AttachedTraining:
         self._has_saved_loaded_weights = False
         self._is_last_batch = False  # The latest one was announced as the last of its pass.
         self._has_completed_pass = False  # The loop has read the latest one to its end.
-        self._takes_last_steps = False  # after the run, because the script may save at one of them
+        self._takes_last_steps = False  # after the run, as empty steps
         self._is_unscheduled = False  # The schedule has yet to hear of the latest update.
         self._has_trained = self.has_stepped = self._uses_backward = False
         self._hooks.callback(set_pass_length, dataloader, None)
+        self._is_count_known = not any(member.data.gather(has_own_checkpoint))
+        self._empty_steps = EmptySteps(session, self._optimizers.prepared, self._hooks)
+        self._count = LoopCount(
+            session,
+            self._empty_steps,
+            self._num_passes_left,
+            has_resumed=self._has_resumed,
+            is_count_known=self._is_count_known,
+        )
+        self._was_empty = False  # The latest batch belongs to an empty step.
         self._optimizers.watch(self._hooks)
         for one in self._optimizers.prepared:
             self._hooks.override(one, "step", self._optimizer_step)
@@ -226,9 +237,13 @@ class AttachedTraining:
     def _is_past_plan(self) -> bool:
         return self.num_updates >= self.contract.planned_updates
 
-    @property
-    def _divides_batch(self) -> bool:
-        return self.member.learner.schedule.batch_growth <= 1 + LENGTH_TOLERANCE
+    def _num_passes_left(self) -> int:
+        """Return how many passes the script is known to begin after this one, and to get a step in."""
+        contract = self.contract
+        is_known = self._is_count_known and not self._has_resumed and contract.may_end_after is None
+        if not (is_known and self._position.is_by_epochs):
+            return 0
+        return max(contract.planned_passes - contract.passes_with(self._num_passes), 0)
 
     def owns_step(self, optimizer: Any) -> bool:
         """Return whether a step of ``optimizer`` is part of the synchronized training."""
@@ -254,67 +269,85 @@ class AttachedTraining:
         data = self.session.data
         self._num_passes += not number
         self._has_completed_pass = False
+        self._count.begin_pass(number)
         if not self.is_open and not self.is_after_run:
             yield from islice(own_batches(), number, None)
             return
         if self.is_open:
-            for batch in data.batches(num_skipped + number) if data else islice(own_batches(), number, None):
-                number += 1
-                self._batch = batch
-                self._companions = list(self._reading)
-                self._is_last_batch = self._is_announced_as_last(num_skipped + number)
-                yield batch
-                if not self.is_open:
-                    break
+            source = data.batches(num_skipped + number, self._count) if data else self._own_batches(own_batches, number)
+            with closing(source):
+                for batch in source:
+                    number += 1
+                    self._batch = batch
+                    self._was_empty = self._empty_steps.is_active
+                    self._companions = list(self._reading)
+                    self._is_last_batch = self._is_announced_as_last(num_skipped + number)
+                    yield batch
+                    if not self.is_open:
+                        break
         if self.is_open and self.session.member.has_ended:
             self._finish()
         if self.is_open and data and not data.num_untrained and data.epoch + 1 == self.contract.may_end_after:
             # This cannot wait for a save, which may be unseen, on one rank, or of weights that were copied before.
             self._is_at_possible_end = self.member.learner.merge_epochs(data.epoch + 1)
             self.session.exit_if_preempted()
-        for batch in self._batches_after_run(own_batches, number):
-            self._schedule.follow()  # a finite scheduler raises if it is stepped past its end
-            self._companions = list(self._reading)
-            number += 1
-            yield batch
+        with closing(self._batches_after_run(own_batches, number)) as source:
+            for batch in source:
+                self._schedule.follow()  # a finite scheduler raises if it is stepped past its end
+                self._companions = list(self._reading)
+                number += 1
+                yield batch
         self._has_completed_pass = True
+        self._empty_steps.release()
+        if not self.is_open and not (self._takes_last_steps and self._count.num_left > 0):
+            self._empty_steps.close()
         self.amend()
         if self._takes_last_steps and self._position.is_by_epochs:
             set_pass_length(self.dataloader, number)  # The script may divide its sum of losses by this.
+
+    def _own_batches(self, own_batches: OwnBatches, num_served: int) -> Generator[Any]:
+        """Yield the batches of a dataloader that the syncer does not divide. Empty steps lengthen its pass."""
+        for batch in islice(own_batches(), num_served, None):
+            self._count.before_batch(batch)
+            yield batch
+            if not self.dataloader.end_of_dataloader:
+                yield from self._count.batches_that_are_due()
 
     def _is_announced_as_last(self, number: int) -> bool:
         if self._position.is_by_epochs:  # Accelerate's flag also marks the end of the data that is leased.
             return number >= len(self.dataloader)
         return bool(self.dataloader.end_of_dataloader)
 
-    def _batches_after_run(self, own_batches: OwnBatches, num_served: int) -> Iterator[Any]:
-        after_run = self._after_run
+    def _batches_after_run(self, own_batches: OwnBatches, num_served: int) -> Generator[Any]:
+        after_run, count = self._after_run, self._count
         if after_run is None:
             return
         num_extra_passes = self._num_passes - self.contract.planned_passes
-        if self._takes_last_steps and self.session.budget.num_left > 0 and not after_run.keeps_average:
-            if self._position.is_by_epochs:  # The script may divide its position in the pass by this.
-                set_pass_length(self.dataloader, num_served + self._num_batches_until_last_step())
-            yield from after_run.batches_until_last_step(own_batches, self.session)
+        if self._takes_last_steps and count.num_left_in_pass > 0:
+            with closing(count.last_batches(own_batches)) as batches:
+                for number, batch in enumerate(batches, num_served + 1):
+                    if self._position.is_by_epochs:  # The script may divide its position in the pass by this.
+                        num_later = (count.num_left_in_pass - 1) * count.num_batches_per_step
+                        set_pass_length(self.dataloader, number + num_later)
+                    yield batch
         # A learner that received no data in the last epochs must not reread examples that others trained on.
         elif not num_served and (num_extra_passes > 0 or not self.contract.starts_with_run):
             yield from after_run.batches(own_batches, self.session.budget, num_extra_passes)
 
-    def _num_batches_until_last_step(self) -> int:
-        observed = self.session.observed
-        num_declared = 1 if observed.is_divided else int(self._accelerator.gradient_accumulation_steps)
-        return self.session.budget.num_left * num_declared * observed.num_by_hand
-
-    def backward(self, backward: Callable[[], Any], loss: Any) -> Any:
+    def backward(self, backward: Callable[[Any], Any], loss: Any) -> Any:
         """Run the script's backward pass and record its loss."""
+        run = partial(self._empty_steps.backward, backward, loss)
         if self._after_run is not None:
-            return self._after_run.backward(backward)
+            return self._after_run.backward(run)
+        if self._empty_steps.is_active:
+            return run()
         self._before_backward(loss)
         with temporarily(self, "_is_inside", True):
-            return backward()
+            return run()
 
     @uncompiled
     def _before_backward(self, loss: Any) -> None:
+        self.member.division.stop_watching()  # What follows is not part of the loss.
         self._uses_backward = True
         self._mark_trained()
         if torch.is_tensor(loss):
@@ -329,6 +362,11 @@ class AttachedTraining:
         if not self.is_open:
             if is_fed and self._accelerator.sync_gradients:
                 self.amend()
+            return
+        if self._was_empty:
+            if is_fed:
+                self._schedule.follow()
+                self._was_empty = False
             return
         self.session.corrections.compare()
         if is_fed and not self._uses_backward and any(one.grad is not None for one in self.model.parameters()):
@@ -459,7 +497,7 @@ class AttachedTraining:
         # A script that derives its step from the number of batches falls behind when its steps are divided.
         accumulation = self.session.accumulation
         lacks_batches = accumulation is not None and accumulation.num_spare_batches > 0
-        return self.session.budget.num_left > 0 or (lacks_batches and self._position.counts_recipe_steps)
+        return self.session.budget_in_updates().num_left > 0 or (lacks_batches and self._position.counts_recipe_steps)
 
     def remove(self) -> None:
         """Disconnect and remove all hooks."""
@@ -506,16 +544,12 @@ class AttachedTraining:
             what += ", as its scheduler implies (--epochs or --total-steps overrides this)"
         names = " and ".join(self.model) if isinstance(self.model, ModelGroup) else type(self.model).__name__
         show(f"{LOOP_ATTACHED} of {names}. The run has {what}.")
-        if self._position.counts_recipe_steps:
-            say(
-                f"this loop takes all of its {self.contract.planned_updates} steps, so more learners save time only by "
-                "dividing its batch. If that is not possible, they train more examples instead. "
-                "To finish sooner, let the script count epochs and pass --epochs."
-            )
 
     def _optimizer_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Surround the step. If the script has compiled it, the compiler must trace nothing but the step itself."""
         self._before_optimizer_step()
+        if self._empty_steps.is_active:
+            return self._skip_optimizer_step()
         with temporarily(self, "_is_inside", True):
             result = step(*args, **kwargs)
         self._after_optimizer_step()
@@ -530,14 +564,18 @@ class AttachedTraining:
                 self.contract.check_unshuffled_loader()
 
     @uncompiled
+    def _skip_optimizer_step(self) -> None:
+        if self._empty_steps.skip_optimizer_step() and self._after_run is not None:
+            self._after_run.restore_buffers()
+            self._after_run.after_extra_step(self._count.num_left)
+
+    @uncompiled
     def _after_optimizer_step(self) -> None:
         if self._optimizers.is_within_update:
             return
         session = self.session
         session.budget.num_taken += bool(self._accelerator.sync_gradients)
-        counts_steps = self._position.counts_recipe_steps or self._num_passes > self.contract.planned_passes
-        is_far_from_save = self._takes_last_steps and not session.budget.has_only_reserve_left
-        if self._after_run and self._accelerator.sync_gradients and (counts_steps or is_far_from_save):
+        if self._after_run and self._accelerator.sync_gradients and self._num_passes > self.contract.planned_passes:
             self._after_run.after_extra_step(session.budget.num_left)
         if not self.is_open:
             return
@@ -545,6 +583,7 @@ class AttachedTraining:
         self.has_stepped = True
         if self._accelerator.sync_gradients:
             self._num_trained += 1
+            self._count.after_update()
             may_be_last = self._is_past_plan or (session.data and session.data.is_at_break)
             if may_be_last and session.num_pending == 1 and self._must_hold_step():
                 self._holds_step = True
@@ -565,6 +604,8 @@ class AttachedTraining:
 
     def _mark_trained(self) -> None:
         self._has_trained = True
+        self._was_empty = False
+        self._count.after_training()
         self._is_at_possible_end = False
         if self.session.data is not None:
             self.session.data.mark_trained()
@@ -600,30 +641,8 @@ class AttachedTraining:
         observed, num_batches = self.session.observed, len(self._losses)
         return sum(self._losses.values()) * max(observed.count_in(num_batches), observed.num_by_hand) / num_batches
 
-    def _may_save_in_last_steps(self) -> bool:
-        """Return whether a run by epochs has ended before a step at which the script may save its model.
-
-        A slow or restarted loop can have many steps left, so it takes them only if it has saved by its count of steps.
-        If the run's batch is larger than the script's, all learners would have to, which would undo their speedup.
-        """
-        if not self._position.is_by_epochs:
-            return False
-        budget = self.session.budget
-        has_script_steps = self._position.num_run_steps >= (1 - LENGTH_TOLERANCE) * budget.num_steps
-        is_worthwhile = budget.has_only_reserve_left or (has_script_steps and self._divides_batch)
-        return any(gather_object([self._saves.saves_within_passes and is_worthwhile]))  # rank 0 may save alone
-
-    def _count_steps_by_hand(self) -> None:
-        """Convert the budget of a run by epochs, which counts each batch that the loop accumulates by hand."""
-        session, num_passes = self.session, self.contract.planned_passes
-        if self._position.is_by_epochs and session.observed.num_by_hand > 1:
-            per_pass = self.contract.planned_updates / num_passes / session.observed.num_by_hand
-            # The script may or may not step at the end of a pass. Alone, it has taken all of its steps either way.
-            num_steps = num_passes * (math.ceil(per_pass) if self.member.has_peers() else math.floor(per_pass))
-            session.budget = StepBudget(num_steps, self.num_updates)
-
     def _finish(self) -> None:
-        self._count_steps_by_hand()
+        has_lagged = self._position.counts_recipe_steps or self._count.may_lag()
         with Hooks() as cleanup:
             cleanup.callback(self.session.close)
             self.session.finish()
@@ -632,7 +651,7 @@ class AttachedTraining:
                 cleanup.pop_all()
                 self.session.end_steps()
         self._finished_at = self.num_updates
-        self._takes_last_steps = self._position.counts_recipe_steps or self._may_save_in_last_steps()
+        self._takes_last_steps = has_lagged and self._count.follows_run
         self._after_run = AfterRun(self.session.setup, self._hooks, self.member.learner.run_key)
         _announce_later_training(self._after_run.inner)
         self._missed_training.record_end(self.member.learner.global_step)

@@ -35,25 +35,20 @@ class ScriptRate:
     Attributes:
         offer: The limit that this process proposes, or None while it may be behind the run.
         awaits_scheduler: Whether the script has a scheduler that is yet to be moved to the run's position.
-        change: How the latest rate differs from the previous one, unless a scheduler follows the run.
-        has_followed_step: Whether the script has read the run's step between those two rates.
-        is_tested: Whether a test may make the rate rise, which must have no effect. All ranks must agree.
         lacks_steps: Whether the loop has taken far fewer steps than the run since it joined. All ranks must agree.
-        falls_by_steps: Whether the rate is known to decay with those steps, and not with the epochs.
+        falls_by_steps: Whether a rate that falls does so with those steps, because the run does not count epochs.
     """
 
     def __init__(self) -> None:
         self.offer: float | None = None
         self.awaits_scheduler = False
-        self.change = 0.0
-        self.has_followed_step = self.is_tested = False
         self.lacks_steps = self.falls_by_steps = False
         self._has_awaited_scheduler = False
         self._follows_run: Callable[[], bool] = lambda: True
         self._is_late = False
         self._ignored_limit = NO_RATE_LIMIT
         self._num_steps = 0
-        self._previous = self._before_test = 0.0
+        self._previous = 0.0
         self._has_fallen = self._is_cyclic = False
         self._has_read_step = False
         self._follows_own_count = self._was_limited = False
@@ -84,9 +79,8 @@ class ScriptRate:
     def step(self, rate: float, limit: float) -> float:
         """Record the script's rate for the next step, and return the factor that keeps it within the run's limit."""
         previous, self._previous = self._previous, rate
-        self.has_followed_step, self._has_read_step = self._has_read_step, False
+        has_followed_step, self._has_read_step = self._has_read_step, False
         self._num_steps += 1
-        self.change = 0.0
         has_limit = (self._is_late or self.lacks_steps) and limit not in (NO_RATE_LIMIT, self._ignored_limit)
         if self.awaits_scheduler:
             self._has_awaited_scheduler = True
@@ -96,15 +90,10 @@ class ScriptRate:
                 self.offer = max(rate, _MIN_LIMIT)
             return 1.0
         # A script that sets the rate after each step takes the first one at the optimizer's initial rate.
-        if self._num_steps > 2 and not math.isclose(rate, previous):
-            self.change = rate - previous
-        if self.is_tested:
-            highest = min(self._before_test, limit) if has_limit and not self._is_cyclic else self._before_test
-            return highest / rate if rate > highest else 1.0
-        self._before_test = rate
-        self._is_cyclic |= self._has_fallen and self.change > 0
-        self._has_fallen |= self.change < 0
-        if self.change and not self.has_followed_step:
+        change = rate - previous if self._num_steps > 2 and not math.isclose(rate, previous) else 0.0
+        self._is_cyclic |= self._has_fallen and change > 0
+        self._has_fallen |= change < 0
+        if change and not has_followed_step:
             self._warn_of_change()
             self._follows_own_count = True
 
@@ -128,8 +117,8 @@ class ScriptRate:
         if self._is_first_rank and not self._follows_own_count:
             logger.warning(
                 "The learning rate changes without a scheduler that follows the run. If it decays by the script's own "
-                "count of steps or epochs, the script stops when no learner's count keeps up with the run. Compute it "
-                "from hf_diloco.recipe_step(step), or use a scheduler such as LambdaLR that steps with the optimizer."
+                "count of steps or epochs, it can lag behind the run, above all after a restart. Compute it from "
+                "hf_diloco.recipe_step(step), or use a scheduler such as LambdaLR that steps with the optimizer."
             )
 
     def _announce_limit(self) -> None:

@@ -24,8 +24,6 @@ class Position:
         self.num_script_steps = 0  # that the script takes on its own, if it has declared them
         self.phases = (0, 0)  # the steps of its warm-up and final decay, or 0 for a phase that is a share of the run
         self.num_by_hand = 1  # See `StepSpec`. A loop updates this while it counts its first batches.
-        # The script is about to reach its last step, so it trains on although the run has enough examples.
-        self.completes_own_steps = False
         self.num_read = 0  # positions that the whole run has read, according to this learner's leases
         self._clock = clock
         self._schedule = schedule
@@ -84,7 +82,7 @@ class Position:
     def expects_end(self) -> bool:
         """Whether the latest step was the learner's last one, unless the syncer finds more work for it."""
         schedule = self._schedule()
-        is_complete = self.unit.follows_tokens and not schedule.has_step_left and not self.completes_own_steps
+        is_complete = self.unit.follows_tokens and not schedule.has_step_left
         return self.has_step_left and (is_complete or bool(schedule.stands_by))
 
     @property
