@@ -58,11 +58,6 @@ class StepBudget:
         """The most steps by which the run is ahead of a loop that keeps pace with it, because of the loop's reserve."""
         return MAX_SHARE * min(self._num_tolerated, _MAX_RESERVE_STEPS) + self._num_tolerated
 
-    @property
-    def has_only_reserve_left(self) -> bool:
-        """Whether the steps that are left are no more than a loop keeps in reserve when it keeps pace with the run."""
-        return 0 < self.num_left <= self.max_lead
-
     def share_with_reserve(self, schedule: Schedule, progress: float) -> float:
         """Return the share of the next step for a loop that ends with the run, as it does in a run by epochs."""
         num_reserved = max(min(self._num_tolerated, _MAX_RESERVE_STEPS), self._num_ahead(schedule))
