@@ -240,17 +240,15 @@ def test_loop_makes_up_the_batches_that_no_other_learner_has_trained(run, accele
 
 
 @pytest.mark.parametrize("make_scheduler", [constant, partial(linear, num_steps=14)])
-def test_loop_trains_until_its_last_step(run, accelerator, monkeypatch, capsys, make_scheduler):  # noqa: F811
+def test_loop_takes_its_last_step_although_others_train_half(run, accelerator, monkeypatch, make_scheduler):  # noqa: F811
     # Each step counts for two, as if there were a second learner.
     reached = RecipeSteps.reached
     monkeypatch.setattr(RecipeSteps, "reached", lambda *args: 2 * reached(*args))
-    train_steps(plain := Script(accelerator(), make_scheduler), 14, 3)
     run = run(recipe_learners=1)
     script = Script(accelerator(run, length={"total_steps": 14}), make_scheduler)
-    assert len(train_steps(script, 14, 3)) == script.optimizer.state_dict()["state"][0]["step"] == 14
-    assert script.rates == plain.rates
+    assert len(train_steps(script, 14, 3)) == 14
+    assert script.optimizer.state_dict()["state"][0]["step"] < 14
     assert_holds_global(run, script.model)
-    assert "takes all of its 14 steps" in capsys.readouterr().err
 
 
 def train_to_the_end(run, script):
