@@ -315,12 +315,12 @@ class TrainerAdapter:
 
     def _end_step(self, send: Callable[[], TrainerControl]) -> None:
         """Surround ``on_step_end``, which calls ``DefaultFlowCallback``, :meth:`after_step` and the other callbacks."""
-        trainer, session = self.trainer, self._session
-        step = trainer.state.global_step
+        trainer, session, state = self.trainer, self._session, self.trainer.state
+        step = state.global_step
         trainer.control = send()
         if session.begins_again:  # See `after_step`.
             session.begins_again = False
-            trainer.state.global_step = step
+            state.global_step = step
         session.stale_copies.after_event()
         if not session.num_empty_steps:
             session.last_step.after_callbacks()
