@@ -435,7 +435,8 @@ class Loop:
             self.optimizer.step()
             self.optimizer.zero_grad()
         self.diloco.step(loss)
-        return batch["input_ids"].flatten().tolist()
+        is_empty_step = not loss.requires_grad
+        return [] if is_empty_step else batch["input_ids"].flatten().tolist()
 
 
 def test_loop_must_read_its_dataloader_inside_the_block(run):

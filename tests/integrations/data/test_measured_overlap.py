@@ -130,11 +130,9 @@ class AtStep(TrainerCallback):
         self.num_left, self.action = step, action
 
     def on_optimizer_step(self, *_, **__):
-        self.num_left -= 1
-
-    def on_step_end(self, *_, **__):
         if not self.num_left:
             self.action()
+        self.num_left -= 1
 
 
 @pytest.mark.filterwarnings("ignore:The data of learners")

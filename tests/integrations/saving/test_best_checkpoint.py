@@ -80,13 +80,15 @@ def as_only_reader(trainer):
     return trainer
 
 
-def crash_both(run, accuracies):
+def crash_both(run, accuracies, *, merges_steps=False):
     """End a learner after its step 6 and then the syncer, and return the path of the best checkpoint."""
 
     class Crash(TrainerCallback):
         def on_step_begin(self, args, state, control, **kwargs):
             if state.global_step == 6:
                 wait_until(lambda: len(run.lines("script_evaluation")) == 3, "the reports")
+                if merges_steps:
+                    adapter(trainer).member.learner.drain("the test needs its steps", DEADLINE_SECONDS)
                 raise MemoryError
 
     trainer = selecting(run, accuracies, Crash())
@@ -718,7 +720,7 @@ def test_last_model_can_be_the_best_until_a_rollback_undoes_it(run):
 
 
 def test_summary_repeats_a_difference_that_was_only_reported(run, monkeypatch):
-    crash_both(run(), [])
+    crash_both(run(), [], merges_steps=True)  # A dataset that was never trained on may change without a notice.
     second = run()
     trainer = selecting(second, [])
     trainer.train_dataset = make_data(50)
