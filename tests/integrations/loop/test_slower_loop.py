@@ -26,9 +26,9 @@ def script(run, scripted, accelerator, monkeypatch):  # noqa: F811
     return Script(accelerator(run(), length={"total_steps": NUM_STEPS}))
 
 
-def train_and_exit(script, after_step=lambda: None, num_epochs=NUM_EPOCHS):
+def train_and_exit(script, after_step=lambda: None):
     """Run the loop, and end as a script does that was not started by hf-diloco."""
-    for _ in range(num_epochs):
+    for _ in range(NUM_EPOCHS):
         for batch in script.loader:
             script.train_on(batch)
             after_step()
@@ -40,11 +40,11 @@ def without_earlier_exception(monkeypatch):
     monkeypatch.delattr("sys.last_value", raising=False)
 
 
-@pytest.mark.parametrize(("num_trained", "num_epochs"), [(NUM_TRAINED, NUM_EPOCHS), (2, 1)])
-def test_loop_reaches_its_last_step_with_the_final_model(script, scripted, capsys, num_trained, num_epochs):
+@pytest.mark.parametrize("num_trained", [NUM_TRAINED, 2])
+def test_loop_reaches_its_last_step_with_the_final_model(script, scripted, capsys, num_trained):
     scripted.ends_at = num_trained
     script.reference = copy.deepcopy(script.model)
-    train_and_exit(script, num_epochs=num_epochs)
+    train_and_exit(script)
     assert len(script.rates) == NUM_STEPS
     assert all((parameter == 0.25).all() for parameter in script.model.parameters())
     assert WARNING not in capsys.readouterr().err
@@ -69,7 +69,7 @@ def test_restarted_loop_reaches_its_last_step_and_announces_a_long_wait(
 ):
     monkeypatch.setattr(scripted, "starts_at", NUM_TRAINED - 1)
     monkeypatch.setattr(after_run, "time", SimpleNamespace(monotonic=lambda: len(script.rates) * step_seconds))
-    train_and_exit(script, num_epochs=1)
+    train_and_exit(script)
     assert len(script.rates) == NUM_STEPS
     assert all((parameter == 0.25).all() for parameter in script.model.parameters())
     printed = capsys.readouterr().err
@@ -99,5 +99,5 @@ def test_idle_steps_keep_earlier_checkpoints(script, scripted, tmp_path, names, 
         (tmp_path / name / "learner-0-state").mkdir(parents=True)
         (tmp_path / name / "learner-0-state/hf_diloco.json").write_text(json.dumps({"num_updates": step}))
     scripted.ends_at = 2
-    train_and_exit(script, save, num_epochs=1)
+    train_and_exit(script, save)
     assert [name for name in names if not (tmp_path / name / "learner-0-state/model.safetensors").exists()] == kept

@@ -1,5 +1,6 @@
 """Tests for sharing a recipe with Trainer and with Accelerate loops."""
 
+import math
 from functools import partial
 from itertools import islice
 
@@ -248,6 +249,29 @@ def test_loop_takes_its_last_step_although_others_train_half(run, accelerator, m
     script = Script(accelerator(run, length={"total_steps": 14}), make_scheduler)
     assert len(train_steps(script, 14, 3)) == 14
     assert script.optimizer.state_dict()["state"][0]["step"] < 14
+    assert_holds_global(run, script.model)
+
+
+@pytest.mark.parametrize("num_steps", [12, 13, 14, 17])
+def test_loop_ends_its_epochs_at_the_steps_of_plain_training(run, accelerator, monkeypatch, num_steps):  # noqa: F811
+    def epoch_ends(script):
+        """Train as `run_clm_no_trainer.py` does, whose `break` leaves only the inner loop."""
+        step, ends = 0, []
+        for _ in range(math.ceil(num_steps / len(script.loader))):
+            for batch in script.loader:
+                script.train_on(batch)
+                step += 1
+                if step >= num_steps:
+                    break
+            ends.append(step)
+        return ends
+
+    reached = RecipeSteps.reached
+    monkeypatch.setattr(RecipeSteps, "reached", lambda *args: 2 * reached(*args))
+    expected = epoch_ends(Script(accelerator(), constant))
+    run = run(recipe_learners=1)
+    script = Script(accelerator(run, length={"total_steps": num_steps}), constant)
+    assert epoch_ends(script) == expected
     assert_holds_global(run, script.model)
 
 

@@ -241,7 +241,7 @@ class AttachedTraining:
         """Return how many passes the script is known to begin after this one, and to get a step in."""
         contract = self.contract
         is_known = self._is_count_known and not self._has_resumed and contract.may_end_after is None
-        if not (is_known and self._position.is_by_epochs):
+        if not (is_known and (self._position.is_by_epochs or self._position.counts_recipe_steps)):
             return 0
         return max(contract.planned_passes - contract.passes_with(self._num_passes), 0)
 
@@ -291,7 +291,7 @@ class AttachedTraining:
             # This cannot wait for a save, which may be unseen, on one rank, or of weights that were copied before.
             self._is_at_possible_end = self.member.learner.merge_epochs(data.epoch + 1)
             self.session.exit_if_preempted()
-        with closing(self._batches_after_run(own_batches, number)) as source:
+        with closing(self._batches_after_run(own_batches, num_skipped, number)) as source:
             for batch in source:
                 self._schedule.follow()  # a finite scheduler raises if it is stepped past its end
                 self._companions = list(self._reading)
@@ -318,11 +318,13 @@ class AttachedTraining:
             return number >= len(self.dataloader)
         return bool(self.dataloader.end_of_dataloader)
 
-    def _batches_after_run(self, own_batches: OwnBatches, num_served: int) -> Generator[Any]:
+    def _batches_after_run(self, own_batches: OwnBatches, num_skipped: int, num_served: int) -> Generator[Any]:
         after_run, count = self._after_run, self._count
         if after_run is None:
             return
         num_extra_passes = self._num_passes - self.contract.planned_passes
+        if num_served and self._is_pass_full(num_skipped + num_served):
+            return
         if self._takes_last_steps and count.num_left_in_pass > 0:
             with closing(count.last_batches(own_batches)) as batches:
                 for number, batch in enumerate(batches, num_served + 1):
@@ -330,9 +332,17 @@ class AttachedTraining:
                         num_later = (count.num_left_in_pass - 1) * count.num_batches_per_step
                         set_pass_length(self.dataloader, number + num_later)
                     yield batch
+                    if self._is_pass_full(num_skipped + number):
+                        return
         # A learner that received no data in the last epochs must not reread examples that others trained on.
         elif not num_served and (num_extra_passes > 0 or not self.contract.starts_with_run):
             yield from after_run.batches(own_batches, self.session.budget, num_extra_passes)
+
+    def _is_pass_full(self, num_batches: int) -> bool:
+        """Return whether a pass of a run by steps has its own length, and a later one can take the remaining steps."""
+        if self._position.is_by_epochs or self._empty_steps.is_active or not self._num_passes_left():
+            return False
+        return num_batches >= len(self.dataloader)
 
     def backward(self, backward: Callable[[Any], Any], loss: Any) -> Any:
         """Run the script's backward pass and record its loss."""
