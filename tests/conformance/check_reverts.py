@@ -34,6 +34,7 @@ RESULTS = "conformance/test_results.py"
 RANDOMNESS = "conformance/test_randomness.py"
 LOADERS = "integrations/data/test_custom_loaders.py"
 LENGTH = "integrations/recipe/test_run_length.py"
+PROGRESS = "data/test_epoch_progress.py"
 ADAPTER = "integrations/test_adapter.py"
 PROCESSES = "processes/test_nested.py"
 
@@ -58,7 +59,11 @@ REVERTS = {
         TRAINER + "saving/outputs.py", "changed |= {", "set() and {", "integrations/saving/test_outputs.py", "index"
     ),
     "best model: the global model is evaluated": Revert(
-        TRAINER + "evaluation.py", "stack.enter_context(member.learner.published())", "pass", RESULTS, "best and 9"
+        TRAINER + "evaluation.py",
+        "stack.enter_context(member.learner.published(trained))",
+        "pass",
+        RESULTS,
+        "best and 9",
     ),
     "best model: it is kept": Revert(
         TRAINER + "adapter.py", "self._session.has_loaded_best = True", "pass", RESULTS, "best and 9"
@@ -70,7 +75,7 @@ REVERTS = {
         TRAINER + "evaluation.py", 'in ["", *names]', 'in ["", "hamming_", *names]', ADAPTER, "global_loss"
     ),
     "progress: it never falls": Revert(
-        "protocol/learner/position.py", "if step > self._step_by_data or", "if True or", TRAINING, "finite"
+        "protocol/learner/position.py", "if step > self._step_by_data or", "if True or", PROGRESS, "goes_back"
     ),
     "progress: every epoch has its events": Revert(
         TRAINER + "adapter.py", "self._end_epoch()", "False", TRAINING, "many"

@@ -25,6 +25,7 @@ def test_schedule_is_continuous_when_a_site_joins_and_leaves():
     assert progress.share({"a": 0, "b": 70}) == 1
 
 
+@pytest.mark.conformance
 @pytest.mark.parametrize(("step", "expected"), [(730, 760), (400, 400)])
 def test_schedule_goes_back_only_after_a_large_loss(step, expected):
     spec = DataSpec("data", "random", 6400, 8, num_epochs=1)

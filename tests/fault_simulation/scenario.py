@@ -17,7 +17,7 @@ DEFAULTS = {"on_arrival": "carry", "min_quorum": 1}  # which the checks read, bu
 # test_simulation.py repeats these seeds for bugs in which learners return with their ids and checkpoints.
 _SEEDS_WITHOUT_REPLACEMENTS = (30323, 30943, 5000373, 8000015, 8000278, 9000128, 9000294, 11000498)
 # Few random schedules show what happens if a run mixes the model and the data position of two learners.
-SEEDS_WITH_LOST_UPLOAD = (1925, 2260, 2872)
+SEEDS_WITH_LOST_UPLOAD = (3009, 3400)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

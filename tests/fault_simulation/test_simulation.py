@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 # See scenario.py, which this process does not import.
-SEEDS_WITH_LOST_UPLOAD = ("1925", "2260", "2872")
+SEEDS_WITH_LOST_UPLOAD = ("3009", "3400")
 
 
 def output_of(*seeds: str) -> str:

@@ -22,7 +22,7 @@ REVERTS = {
     ),
     "a new process forgets its best checkpoint": (
         Edit("integrations/trainer/evaluation.py", "self._best.restore(member, self._stage)", "pass"),
-        {"a machine restarts after its best checkpoint": "best model:"},
+        {"a run resumes after its best checkpoint": "crash: FileNotFoundError"},
     ),
     "a process without a step sets the batch": (
         Edit("protocol/recipe_batch.py", "is_settled=False", "is_settled=True"),
@@ -50,7 +50,7 @@ REVERTS = {
     ),
     "numbered batches are not compared": (
         Edit("data/leases/identity.py", "if _has_other_batches(own.sample, run.sample):", "if False:"),
-        {"a machine has another token budget": "exit code:"},
+        {"a machine has another token budget": "too many examples:"},
     ),
     "a checkpoint lacks the recipe's step": (
         Edit("integrations/shared/position.py", "**_recipe_entries(member),", ""),

@@ -17,6 +17,7 @@ SEEDS = {
     "a late loop has steps left when the run ends": 1174,
     "a new run continues a checkpoint": 12588,
     "a machine restarts after its best checkpoint": 74,
+    "a run resumes after its best checkpoint": 279,
     "a branch completes the recipe": 1679,
     "the syncer crashes before its first checkpoint": 2183,
     "the syncer crashes while a learner still follows its first schedule": 1138,
