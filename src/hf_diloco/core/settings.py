@@ -201,7 +201,7 @@ class SyncerConfig:
         "keeps checkpoints below a tenth of the time. Merges in between are kept in the journal, and a full journal "
         "also starts a checkpoint. Setting any value makes that journal shorter, for a faster recovery.",
     )
-    keep_checkpoints: int = setting(3, "Number of syncer checkpoints to keep.")
+    keep_checkpoints: int = setting(3, "Number of syncer checkpoints to keep, if the disk has room for them.")
     save_every: int | None = setting(
         None,
         "Have the syncer and every learner save a checkpoint every this many steps, as a point to roll back to. The "
@@ -209,7 +209,7 @@ class SyncerConfig:
     )
     rollback_window_seconds: float = setting(
         3600.0,
-        "Keep a checkpoint that is at least this old, as a point to roll back to. This takes the disk space of two "
+        "Keep a checkpoint that is at least this old, as a point to roll back to, if the disk has room for two "
         "more checkpoints; 0 keeps none.",
     )
     mirror: str | None = setting(

@@ -9,9 +9,9 @@ from hf_diloco.core.settings import SyncerConfig
 # After writing a checkpoint, the syncer pauses this many times as long, so that checkpoints take a tenth of the time.
 PAUSE_PER_WRITE = 9
 # A checkpoint has the parameters twice and their momentum.
-_CHECKPOINT_BYTES_PER_PARAMETER = 12
+CHECKPOINT_BYTES_PER_PARAMETER = 12
 # A journal of twice that size leaves the checkpoints a third of all writes. In int8, it has 24 merges of each fragment.
-_LONG_JOURNAL_BYTES_PER_PARAMETER = 2 * _CHECKPOINT_BYTES_PER_PARAMETER
+_LONG_JOURNAL_BYTES_PER_PARAMETER = 2 * CHECKPOINT_BYTES_PER_PARAMETER
 SHORT_JOURNAL_BYTES_PER_PARAMETER = 8
 # Less than this replays in a moment, so a checkpoint would cost more than it saves.
 _MIN_JOURNAL_BYTES = 64 << 20
@@ -32,10 +32,15 @@ def allows_long_journal(config: SyncerConfig) -> bool:
     return config.is_automatic("checkpoint_every_seconds")
 
 
+def free_bytes_for_short_journal(num_parameters: int) -> float:
+    """Return the free space that a short journal needs, with the merges that arrive until its checkpoint starts."""
+    return (SHORT_JOURNAL_BYTES_PER_PARAMETER + 1) * num_parameters
+
+
 def free_bytes_for_long_journal(num_parameters: int) -> float:
     """Return the free space that a long journal needs. It is deleted after one more journal and two checkpoints."""
     journals = max_journal_bytes(num_parameters, is_long=True) + max_journal_bytes(num_parameters)
-    return journals + 2 * _CHECKPOINT_BYTES_PER_PARAMETER * num_parameters
+    return journals + 2 * CHECKPOINT_BYTES_PER_PARAMETER * num_parameters
 
 
 def checkpoint_pause_seconds(config: SyncerConfig, write_seconds: float, num_parameters: float = 0) -> float:
@@ -45,5 +50,5 @@ def checkpoint_pause_seconds(config: SyncerConfig, write_seconds: float, num_par
     """
     if not config.is_automatic("checkpoint_every_seconds"):
         return config.checkpoint_every_seconds
-    by_size = min(_CHECKPOINT_BYTES_PER_PARAMETER * num_parameters / _TIMED_BYTES_PER_SECOND, _MAX_PAUSE_SECONDS)
+    by_size = min(CHECKPOINT_BYTES_PER_PARAMETER * num_parameters / _TIMED_BYTES_PER_SECOND, _MAX_PAUSE_SECONDS)
     return max(config.checkpoint_every_seconds, PAUSE_PER_WRITE * write_seconds, by_size)

@@ -178,7 +178,7 @@ def read_entry(directory: Path, place: Place | None, num_bytes: int) -> Tensor |
 
 def prune_journal(directory: Path, checkpoints: Path, num_parameters: int = 0) -> None:
     """Delete the journal files that neither the last two checkpoints nor learners that are behind need."""
-    oldest = [*checkpoints_by_step(checkpoints)][-2:][0]
+    oldest = min([*checkpoints_by_step(checkpoints)][-2:], default=0)
     num_newer_bytes = 0
     for step, path in reversed(checkpoints_by_step(directory).items()):
         num_bytes = path.stat().st_size

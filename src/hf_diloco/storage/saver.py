@@ -15,6 +15,7 @@ from hf_diloco.protocol.messages import WeightsId
 from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.storage.checkpoint import checkpoints_by_step, prune_checkpoints
 from hf_diloco.storage.checkpoint_schedule import (
+    CHECKPOINT_BYTES_PER_PARAMETER,
     PAUSE_PER_WRITE,
     allows_long_journal,
     checkpoint_pause_seconds,
@@ -31,6 +32,7 @@ from hf_diloco.storage.rollback import is_hourly_due, keep_as_fallback, keep_as_
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import Facts, keep_for_rollback, save_run
+from hf_diloco.storage.spare_checkpoints import make_room
 from hf_diloco.storage.spike_checkpoint import keep_before_spikes
 
 logger = logging.getLogger(__name__)
@@ -165,6 +167,8 @@ class Saver:
 
     def _write(self, facts: Facts, remote: Remote, is_hourly: bool = False) -> Path:
         directory = self.directory.checkpoints
+        num_owned = self._state.num_owned_parameters
+        checkpoint_bytes = CHECKPOINT_BYTES_PER_PARAMETER * self._run_spec.layout.num_parameters
         try:
             already_kept = checkpoints_by_step(self.directory.before_spike)
             keep_before_spikes(self.directory, {*already_kept, *self.spike_steps})
@@ -172,6 +176,8 @@ class Saver:
             keep_evaluated(self.directory, self.evaluated)
             if self._state.remote and self._earlier is not None:
                 keep_as_fallback(self.directory, self._earlier)
+            if self._earlier is not None:
+                make_room(self.directory, self._earlier, num_owned, checkpoint_bytes)
             path = save_run(
                 directory, self._run_spec, self._state, self._initial_model, facts, earlier=self._earlier, remote=remote
             )
@@ -184,7 +190,9 @@ class Saver:
                 keep_as_hourly(self.directory, path)
             release_fallback(self.directory, path)
             prune_checkpoints(directory, self._run_spec.config.keep_checkpoints)
-            prune_journal(self.directory.journal, directory, self._state.num_owned_parameters)
+            prune_journal(self.directory.journal, directory, num_owned)
+            # The fragments of the other shards arrive before the next checkpoint starts.
+            make_room(self.directory, path, num_owned, checkpoint_bytes if self._state.remote else 0)
         except DiLoCoError:
             raise
         except Exception as error:  # a failed checkpoint must not end the run

@@ -53,6 +53,10 @@ def test_plan_suggests_join_only_for_a_learner_on_one_node(hf_diloco, num_ranks,
     assert ("hf-diloco join" in out, "your own launcher" in out) == (is_one_node, not is_one_node)
 
 
+def test_asks_for_48_bytes_of_disk_per_parameter(hf_diloco):
+    assert "384 GB of disk" in hf_diloco("plan", "8B", "--syncer-shards", 1, "--job-steps", 20000, *CORES)[1]
+
+
 def test_default_output_has_eight_rows_with_the_total_and_its_price(hf_diloco):
     out = hf_diloco("plan", "1B", "--learners", 4, "--job-steps", 2400, "--price-per-gb", 0.05, *CORES)[1]
     assert len(out.split("\n\n")[1].splitlines()) == 8

@@ -53,7 +53,8 @@ def _syncer_hosts(forecast: Forecast) -> str:
     needs, site = forecast.needs, forecast.site
     num_hosts = needs.config.syncer_shards
     parts = [cores(forecast.cpu.cores)]
-    disk = needs.disk(site.step_seconds, needs.early_merges(site)[: forecast.num_steps])
+    largest_disk = needs.disk(site.step_seconds, needs.early_merges(site)[: forecast.num_steps])
+    disk = min(largest_disk, needs.recommended_disk())
     parts += [f"{math.ceil(needs.memory / 1e9):,} GB of memory", f"{math.ceil(disk / 1e9):,} GB of disk"]
     hosts = "1 host" if num_hosts == 1 else f"{num_hosts} hosts, each"
     return f"{hosts} with {', '.join(parts)} and {figures(site.syncer_mbit)} Mbit/s"
@@ -116,7 +117,7 @@ def _host_rows(forecast: Forecast, syncer: str) -> Iterator[Row]:
     disks = [needs.shard_disk, needs.disk] if is_sharded else [needs.disk]
     for name, disk in zip((f"disk of {syncer}", "  coordinator"), disks, strict=False):
         finished, resumed = (size(disk(site.step_seconds, early, finishes=value)) for value in (True, False))
-        yield name, f"{finished}, or up to {resumed} if stopped and resumed"
+        yield name, f"{finished}, or up to {resumed} if stopped and resumed, with all checkpoints"
     yield "  best model", f"up to {size((1 + MAX_CANDIDATES) * needs.checkpoint)} more, if the script selects one"
     others = f", and {size(needs.required_disk(1))} on each other shard" if is_sharded else ""
     yield "  free space to start", size(needs.required_disk(0)) + others

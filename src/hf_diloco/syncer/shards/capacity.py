@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import logging
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -14,9 +15,12 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.transfers.link_policy import allows_lagging
+from hf_diloco.storage.checkpoint_schedule import SHORT_JOURNAL_BYTES_PER_PARAMETER
 from hf_diloco.storage.rollback import NUM_HOURLY, named_fallback
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import History, SavedRun
+
+logger = logging.getLogger(__name__)
 
 _FP32_BYTES = 4
 NUM_EVALUATED = 2  # --eval-every keeps the best model, and the one that is being evaluated.
@@ -36,18 +40,19 @@ def state_bytes_per_parameter(config: SyncerConfig) -> int:
 
 
 def num_kept_checkpoints(config: SyncerConfig) -> int:
-    """Return how many checkpoints a shard keeps: the regular ones, those of ``save_every``, and the hourly ones."""
+    """Return how many checkpoints a large disk keeps: the regular ones, those of ``save_every``, and hourly ones."""
     num_hourly = NUM_HOURLY if config.rollback_window_seconds else 0
     return config.keep_checkpoints * (2 if config.save_every else 1) + num_hourly
 
 
 def required_disk_bytes(layout: FragmentLayout, config: SyncerConfig, shard_index: int) -> int:
-    """Return the disk space that a shard needs in a long run, without the tape, frozen weights or lagging learners."""
+    """Return the least disk space of a shard, without spare checkpoints, tape, frozen weights or lagging learners."""
     num_owned = _num_owned_parameters(layout, config, shard_index)
     own = num_owned * checkpoint_bytes_per_parameter(config)
     journal = num_owned * _FP32_BYTES  # this much is kept for learners that are behind
     initial = num_owned * _FP32_BYTES if allows_lagging(config) else 0
-    kept = num_kept_checkpoints(config) * own + journal + initial
+    num_kept = 1 + (config.keep_checkpoints if config.save_every else 0)
+    kept = num_kept * own + journal + initial
     if shard_index != COORDINATOR:
         return kept + own  # a checkpoint is written before the oldest one is deleted
     # With every fragment: the one that is being written, a sharded run's fallback, and the one that is being uploaded.
@@ -55,6 +60,13 @@ def required_disk_bytes(layout: FragmentLayout, config: SyncerConfig, shard_inde
     num_complete += NUM_EVALUATED if config.eval_every else 0
     exported = layout.num_parameters * _FP32_BYTES
     return kept + num_complete * layout.num_parameters * checkpoint_bytes_per_parameter(config) + exported
+
+
+def recommended_disk_bytes(layout: FragmentLayout, config: SyncerConfig, shard_index: int) -> int:
+    """Return the disk space with which no merge waits, and a damaged checkpoint can be rebuilt from the one before."""
+    journal_bytes_per_parameter = 2 * SHORT_JOURNAL_BYTES_PER_PARAMETER - _FP32_BYTES
+    num_owned = _num_owned_parameters(layout, config, shard_index)
+    return required_disk_bytes(layout, config, shard_index) + journal_bytes_per_parameter * num_owned
 
 
 def _num_owned_parameters(layout: FragmentLayout, config: SyncerConfig, shard_index: int) -> int:
@@ -92,13 +104,20 @@ def check_capacity(layout: FragmentLayout, config: SyncerConfig, shard_index: in
         return
     needed = required_disk_bytes(layout, config, shard_index)
     if needed > (free := shutil.disk_usage(new_directory).free):
-        fewest = replace(config, keep_checkpoints=1, rollback_window_seconds=0.0)
         remedy = "Free disk space or choose another directory."
-        if (least := required_disk_bytes(layout, fewest, shard_index)) < needed:
-            remedy += f" With --keep-checkpoints 1 --rollback-window-seconds 0, it needs {least / 1e9:,.2f} GB."
+        if (least := required_disk_bytes(layout, replace(config, keep_checkpoints=1), shard_index)) < needed:
+            remedy += f" With --keep-checkpoints 1, it needs {least / 1e9:,.2f} GB."
         raise ConfigError(
             f"{who} needs at least {needed / 1e9:,.2f} GB of disk space for the checkpoints that it keeps and writes, "
             f"but {new_directory} has {free / 1e9:,.2f} GB free. {remedy}"
+        )
+    num_kept = num_kept_checkpoints(config)
+    if free < (num_kept + 1) * num_parameters * checkpoint_bytes_per_parameter(config):
+        logger.warning(
+            "%s has %.1f GB free, so the run keeps fewer than %d checkpoints to roll back to.",
+            new_directory,
+            free / 1e9,
+            num_kept,
         )
 
 

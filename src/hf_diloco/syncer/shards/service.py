@@ -256,7 +256,9 @@ class ShardService:
                 if command.final:
                     state.reset_to_published()
                 loaded.owner.journal.begin(command.outer_step)
-                loaded.saving = self._writer.submit(self._storage.save, command, state, loaded.config)
+                loaded.saving = self._writer.submit(
+                    self._storage.save, command, state, loaded.config, loaded.checkpoint.path
+                )
             case sm.FetchChunk():
                 self._send(*read_chunk(loaded.checkpoint.path, command))
             case _ if isinstance(command, sm.MergeCommand):

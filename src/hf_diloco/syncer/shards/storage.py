@@ -13,7 +13,14 @@ from torch import Tensor
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.protocol import shard_messages as sm
-from hf_diloco.storage.checkpoint import load_checkpoint, prune_checkpoints, read_meta, save_checkpoint
+from hf_diloco.storage.checkpoint import (
+    checkpoints_by_step,
+    load_checkpoint,
+    prune_checkpoints,
+    read_meta,
+    save_checkpoint,
+)
+from hf_diloco.storage.checkpoint_schedule import CHECKPOINT_BYTES_PER_PARAMETER
 from hf_diloco.storage.files import exists, write_whole
 from hf_diloco.storage.fragment_files import INCOMING, group_name, owned_groups
 from hf_diloco.storage.global_model.state import GlobalState
@@ -21,6 +28,7 @@ from hf_diloco.storage.journal import prune_journal
 from hf_diloco.storage.rollback import all_checkpoints, keep_as_hourly
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import archive_newer_checkpoints, keep_for_rollback
+from hf_diloco.storage.spare_checkpoints import make_room
 from hf_diloco.storage.spike_checkpoint import keep_before_spikes
 
 logger = logging.getLogger(__name__)
@@ -93,8 +101,11 @@ class ShardStorage:
         shutil.rmtree(self.incoming, ignore_errors=True)
         return checkpoint
 
-    def save(self, command: sm.Save, state: GlobalState, config: SyncerConfig) -> ShardCheckpoint:
-        """Write a checkpoint while merges continue, then delete old checkpoints and journal files."""
+    def save(self, command: sm.Save, state: GlobalState, config: SyncerConfig, earlier: Path) -> ShardCheckpoint:
+        """Write the checkpoint after ``earlier`` while merges continue, then delete old checkpoints and journals."""
+        num_owned = state.num_owned_parameters
+        keep_before_spikes(self.directory, {*checkpoints_by_step(self.directory.before_spike), *command.spike_steps})
+        make_room(self.directory, earlier, num_owned, CHECKPOINT_BYTES_PER_PARAMETER * num_owned)
         written: dict[int, sm.FragmentInfo] = {}
         with closing(owned_groups(state, written)) as groups:
             checkpoint = self._write(command, groups, written)
@@ -105,7 +116,8 @@ class ShardStorage:
         if command.is_hourly:
             keep_as_hourly(self.directory, checkpoint.path)
         prune_checkpoints(self.directory.checkpoints, config.keep_checkpoints)
-        prune_journal(self.directory.journal, self.directory.checkpoints, state.num_owned_parameters)
+        prune_journal(self.directory.journal, self.directory.checkpoints, num_owned)
+        make_room(self.directory, checkpoint.path, num_owned)
         return checkpoint
 
     def _write(

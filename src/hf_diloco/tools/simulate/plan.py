@@ -48,6 +48,7 @@ from hf_diloco.storage.tape_parts import PART_BYTES
 from hf_diloco.syncer.shards.capacity import (
     checkpoint_bytes_per_parameter,
     num_kept_checkpoints,
+    recommended_disk_bytes,
     required_disk_bytes,
     state_bytes_per_parameter,
 )
@@ -483,6 +484,10 @@ class Needs:
             last = self.checkpoint + fallback + self.join  # with the previous export
         at_end = self.shard_disk(step_seconds, early_merges) - own + last
         return max(at_end, self.shard_disk(step_seconds, early_merges, finishes=True))
+
+    def recommended_disk(self) -> int:
+        """Return the disk space to rent. With less than `disk`, the run keeps fewer checkpoints to roll back to."""
+        return recommended_disk_bytes(self.layout, self.resolved_config, COORDINATOR)
 
     def required_disk(self, shard_index: int) -> int:
         """Return the free disk space without which a syncer shard refuses to start a run."""
