@@ -17,7 +17,7 @@ DEFAULTS = {"on_arrival": "carry", "min_quorum": 1}  # which the checks read, bu
 # test_simulation.py repeats these seeds for bugs in which learners return with their ids and checkpoints.
 _SEEDS_WITHOUT_REPLACEMENTS = (30323, 30943, 5000373, 8000015, 8000278, 9000128, 9000294, 11000498)
 # Few random schedules show what happens if a run mixes the model and the data position of two learners.
-SEEDS_WITH_LOST_UPLOAD = (3009, 3400)
+SEEDS_WITH_LOST_UPLOAD = (3004, 3005, 3009, 3400)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -111,6 +111,7 @@ def draw_scenario(seed: int) -> Scenario:
         del settings["expected_learners"]
     num_examples = num_steps * num_learners * BATCH_SIZE / (num_epochs or rng.choice([0.3, 0.3, 1.5]))
     shares = [rng.choice([1, 1, 5]) for _ in range(rng.choice([2, 4, 12]) if data in ("files", "mixture") else 1)]
+    loses_upload = seed in SEEDS_WITH_LOST_UPLOAD
     return Scenario(
         step_seconds=step_seconds,
         num_learners=num_learners,
@@ -121,7 +122,7 @@ def draw_scenario(seed: int) -> Scenario:
         bad_example=rng.randrange(16) if has_bad_example else None,
         unreadable_example=8 if not is_calm and data == "files" and rng.random() < 0.3 else None,
         save_steps=rng.randint(4, 12),
-        has_mirror=not is_calm and rng.random() < 0.5,
+        has_mirror=not is_calm and rng.random() < 0.5 and not loses_upload,  # A mirror would restore the run.
         tape_part_bytes=rng.choice([20_000, 1 << 30, 1 << 30]),
         links=Quality(
             latency_seconds=log_uniform(rng, 0.001, min(step_seconds, 0.3)),
@@ -133,7 +134,7 @@ def draw_scenario(seed: int) -> Scenario:
         stands_for=_draw_size(seed),
         divides_steps=other_recipe is not None,
         counts_own_steps=counts_own_steps,
-        loses_upload=seed in SEEDS_WITH_LOST_UPLOAD,
+        loses_upload=loses_upload,
         is_calm=is_calm,
         restores_other_rates=rng.random() < 0.5,
         has_second_corpus=data == "table" and not has_bad_example and rng.random() < 0.25,
