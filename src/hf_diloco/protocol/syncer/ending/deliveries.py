@@ -99,11 +99,12 @@ class Deliveries:
     def at_risk(self, now: float) -> list[Member]:
         """Return the learners with steps that the run counts on, and would repeat if they never arrive.
 
-        A run that has only ever had one learner ends with that learner's last step, as plain training does.
+        A run that has only ever had one learner ends with that learner's last step, as plain training does,
+        unless the steps of an outage have yet to be accepted.
         """
-        if len(self._members) == 1:
-            return []
         helping = [member for member in self._members.expected(now) if member.can_help]
+        if len(self._members) == 1:
+            helping = [member for member in helping if member.connection in LINKED and _has_backlog(member)]
         return [member for member in helping if self._has_work_at_risk(member, now)]
 
     def _has_work_at_risk(self, member: Member, now: float) -> bool:
@@ -114,9 +115,12 @@ class Deliveries:
             return is_counted_on or member.settled_steps < member.steps
         is_training = member.activity is Activity.ACTIVE and member.present(now)
         may_be_slow = self._traffic.upload_seconds(member) > 0 or member.upload_meter.is_probing
-        # The steps of an outage may be a large part of the run, and the syncer may yet reject them.
-        has_backlog = member.settled_steps < member.steps_at_return
-        return (may_be_slow or has_backlog) and (is_training or member.num_undelivered > 0)
+        return (may_be_slow or _has_backlog(member)) and (is_training or member.num_undelivered > 0)
+
+
+def _has_backlog(member: Member) -> bool:
+    """Return whether a learner holds steps of an outage. They may be much of the run, and may yet be rejected."""
+    return member.settled_steps < member.steps_at_return
 
 
 def _stop(member: Member) -> Send:

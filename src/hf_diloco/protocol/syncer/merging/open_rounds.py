@@ -461,7 +461,9 @@ class OpenRounds:
         # A learner that is being shut down may have less time left than the others need for one step.
         urgent = [one for one in leaving if round.has_asked(one) and (one.to_merge or one.learner_id in round.updates)]
         waiting = [member for member in urgent or asked if member.learner_id not in round.answered]
-        if len(round.updates) > round.num_late:
+        # A learner whose delivery was rejected can only be asked again by the next round.
+        is_rejected = any(one.learner_id in round.answered.keys() - round.updates.keys() for one in urgent)
+        if len(round.updates) > round.num_late or is_rejected:
             self._set_deadlines(round, waiting, now)
         return all(now >= member.requests[index].deadline for member in waiting)
 
