@@ -58,6 +58,11 @@ REVERTS = {
         "does not end",
         Edit("protocol/syncer/faults/setbacks.py", "return has_lasted and", "return False and"),
     ),
+    "a restarted syncer forgets the resets": (
+        "does not end",
+        Edit("storage/saved_run.py", "self.setbacks = event.setbacks", "pass"),
+        Edit("syncer/run_state.py", "setbacks=self.divergence.setbacks,", ""),
+    ),
     "a slow site leaves out its data": (
         "missing data:",
         Edit("protocol/sites.py", "return counts_own_epochs and", "return False and"),

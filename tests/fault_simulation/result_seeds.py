@@ -32,6 +32,7 @@ PREFIX = "result/"
 _SCRIPTS = (SelectingScript, SiteScript, SelectingScript, DivergingScript, SelectingScript, SiteScript)
 _PATIENCE_STEPS = 2000
 _MAX_TRAINED_STEPS = 400  # of all learners
+_SHORT_LIFE_STEPS = 15
 _MIN_SHARE = 0.85  # of the sites' steps. A run tolerates 5 % of absences, and as much of lost work.
 
 _STAGES: dict[str, Callable[[ms.Message], bool]] = {
@@ -113,12 +114,10 @@ def operate(world: World, seed: str) -> None:
         list(run.learners.values())[1].step_seconds *= world.rng.choice([1, 4, 10])
     run.start()
     _strike(run, script)
-
-    def has_ended() -> bool:
-        return run.syncer.is_done or _has_diverged(run)
-
-    world.wait_until(lambda: has_ended() or len(world.steps) > _MAX_TRAINED_STEPS, _PATIENCE_STEPS)
-    if not has_ended():
+    if script is DivergingScript and int(seed.removeprefix(PREFIX)) % 12 == 3:  # which is every other such seed
+        _keep_killing_syncer(run)
+    world.wait_until(lambda: _has_ended(run) or len(world.steps) > _MAX_TRAINED_STEPS, _PATIENCE_STEPS)
+    if not _has_ended(run):
         scheduler.fail(f"end: the run does not end, and is still {run.status().state!r}\n{run.status()}")
         return
     if selected := selected_score(run.status()):  # This holds whatever the exit code is.
@@ -135,8 +134,23 @@ def operate(world: World, seed: str) -> None:
         _check_sites(run)
 
 
+def _has_ended(run: Run) -> bool:
+    return run.syncer.is_done or _has_diverged(run)
+
+
 def _has_diverged(run: Run) -> bool:
     return run.status().divergence is not None and run.status().state == "stopped"
+
+
+def _keep_killing_syncer(run: Run) -> None:
+    """Let no syncer live long enough to see the divergence by itself."""
+    world = run.world
+    run.faults.append("kill every syncer")
+    for _ in range(_MAX_TRAINED_STEPS // _SHORT_LIFE_STEPS):
+        world.wait_until(lambda: run.syncer.is_running or _has_ended(run), _PATIENCE_STEPS)
+        if world.wait_until(partial(_has_ended, run), _SHORT_LIFE_STEPS):
+            return
+        run.syncer.kill()
 
 
 def _strike(run: Run, script: type[Script]) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 # See scenario.py, which this process does not import.
-SEEDS_WITH_LOST_UPLOAD = ("3009", "3400")
+SEEDS_WITH_LOST_UPLOAD = ("3004", "3005", "3009", "3400")
 
 
 def output_of(*seeds: str) -> str:
@@ -45,6 +45,17 @@ def test_many_runs_survive_random_faults_and_every_check_applies():
 @pytest.mark.long
 def test_runs_end_and_their_exit_codes_tell_the_truth():
     assert len(simulate("result/0:36")) == 36
+
+
+@pytest.mark.long
+def test_diverging_run_ends_however_often_its_syncer_restarts():
+    # The first two restart once. In the others, no syncer lives long enough to count all the resets by itself.
+    assert len(simulate("result/7100001", "result/7100133", "result/39", "result/51")) == 4
+
+
+@pytest.mark.long
+def test_rejected_delivery_does_not_wait_for_the_upload_of_a_slow_link():
+    assert "The run stops without learners [1]," in output_of("2061", "--logs")
 
 
 @pytest.mark.long

@@ -21,7 +21,7 @@ from fault_simulation.scheduler import Process, current_process, scheduler
 from fault_simulation.script import BadExampleError, Job, Script, Step
 from fault_simulation.services import Service, hf_diloco
 from fault_simulation.store import Bucket, buckets
-from hf_diloco.errors import SyncerUnreachableError
+from hf_diloco.errors import RunDivergedError, SyncerUnreachableError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.shards import STOPPED_WAITING
 from hf_diloco.storage.events import Event, Extended
@@ -237,6 +237,8 @@ class Run:
         unset = DEFAULTS.items() & self.world.scenario.settings.items()
         options = {name: value for name, value in self.options.items() if (name, value) not in unset}
         exit_code = hf_diloco("syncer", listen=self.job.address, run_dir=self.path, no_tls=True, **options)
+        if exit_code == RunDivergedError.exit_code:  # As in the examples for clusters, it is not started again.
+            self.syncer.disable_restarts()
         return exit_code == 0 and not (may_extend and current_process().was_signalled)  # it may not have begun
 
     def _run_shard(self, index: int) -> bool:

@@ -3,6 +3,8 @@
 import pytest
 
 from hf_diloco.protocol.syncer.faults.setbacks import Setbacks
+from hf_diloco.storage import events
+from hf_diloco.storage.saved_run import History
 
 pytestmark = pytest.mark.fast
 
@@ -10,11 +12,11 @@ SYNC_EVERY = 10
 
 
 def after_resets(num_resets, num_steps, learner_ids=(0,), num_merged_steps=0.0):
-    setbacks = Setbacks(SYNC_EVERY)
+    setbacks = Setbacks()
     for outer_step in range(num_resets):
-        setbacks.record_progress(num_merged_steps)
+        setbacks = setbacks.after_progress(num_merged_steps)
         for learner_id in learner_ids:
-            setbacks.record_reset(learner_id, num_steps, 50 + outer_step)
+            setbacks = setbacks.after_reset(learner_id, num_steps, 50 + outer_step)
     return setbacks
 
 
@@ -24,22 +26,30 @@ def after_resets(num_resets, num_steps, learner_ids=(0,), num_merged_steps=0.0):
 )
 def test_run_stops_after_enough_resets_and_lost_steps_of_each_learner(num_learners, num_resets, num_steps, stops):
     setbacks = after_resets(num_resets, num_steps, range(num_learners))
-    assert setbacks.is_hopeless(set(range(num_learners))) == stops
+    assert setbacks.is_hopeless(set(range(num_learners)), SYNC_EVERY) == stops
     assert setbacks.first_step == 50
 
 
 @pytest.mark.parametrize(("num_merged_steps", "stops"), [(1.0, False), (0.9, True)])
 def test_run_goes_on_while_a_tenth_of_its_steps_is_merged(num_merged_steps, stops):
-    assert after_resets(1000, 9, num_merged_steps=num_merged_steps).is_hopeless({0}) == stops
+    assert after_resets(1000, 9, num_merged_steps=num_merged_steps).is_hopeless({0}, SYNC_EVERY) == stops
 
 
 def test_faulty_learner_does_not_stop_a_healthy_one_however_slow_that_is():
-    assert not after_resets(1000, 10).is_hopeless({0, 1})
+    assert not after_resets(1000, 10).is_hopeless({0, 1}, SYNC_EVERY)
 
 
 def test_earlier_progress_is_no_credit():
-    setbacks = Setbacks(SYNC_EVERY)
-    setbacks.record_progress(1e6)
+    setbacks = Setbacks().after_progress(1e6)
     for learner_id in range(8):  # The learner returns under new ids.
-        setbacks.record_reset(learner_id, SYNC_EVERY, 0)
-    assert setbacks.is_hopeless({7})
+        setbacks = setbacks.after_reset(learner_id, SYNC_EVERY, 0)
+    assert setbacks.is_hopeless({7}, SYNC_EVERY)
+
+
+def test_only_a_syncer_that_has_reported_the_divergence_lets_the_count_begin_again():
+    counting = after_resets(8, 10)
+    stopping = counting._replace(stop_reason="it contains NaN")
+    for setbacks, after_stop in [(counting, counting), (stopping, Setbacks())]:
+        tape = [events.to_line(events.SetBack(setbacks=setbacks)), events.Start(incarnation=2)]
+        assert History().read(tape).setbacks == setbacks
+        assert History().read([*tape, events.Finish(stopped=True)]).setbacks == after_stop

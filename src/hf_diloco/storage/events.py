@@ -24,6 +24,7 @@ from hf_diloco.protocol.messages import RoundId, Version, WeightsId
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import Schedule, TrainingSpec
 from hf_diloco.protocol.sites import SiteSteps
+from hf_diloco.protocol.syncer.faults.setbacks import Setbacks
 from hf_diloco.protocol.traits import Trait
 from hf_diloco.storage.catalog.scores import CurrentStage, ScriptScore, periodic_score
 from hf_diloco.storage.migrations.events import migrate_event
@@ -350,6 +351,12 @@ class Reset(Event, kw_only=True, tag="reset"):
 
     learner_id: int
     at_step: int
+
+
+class SetBack(Event, kw_only=True, tag="set_back"):
+    """Records the work that resets have discarded, until the run has made up for it."""
+
+    setbacks: Setbacks
 
 
 class Training(Event, kw_only=True, tag="training"):

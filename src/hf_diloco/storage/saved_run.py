@@ -30,6 +30,7 @@ from hf_diloco.protocol.shards import owner_of
 from hf_diloco.protocol.sites import SiteSteps
 from hf_diloco.protocol.step_scale import StepScale
 from hf_diloco.protocol.syncer.faults.loss_spikes import RecentLosses
+from hf_diloco.protocol.syncer.faults.setbacks import Setbacks
 from hf_diloco.storage import events
 from hf_diloco.storage.auxiliary_journal import read_auxiliary
 from hf_diloco.storage.catalog.catalog import Catalog
@@ -123,6 +124,7 @@ class Facts:
     damping: DampingTotals = field(default_factory=DampingTotals)
     scale: StepScale = field(default_factory=StepScale)
     num_recipe_steps: int | None = None  # of the whole run, if they are known
+    setbacks: Setbacks = field(default_factory=Setbacks)
 
 
 def save_run(
@@ -333,6 +335,7 @@ class SavedRun:
             ancestry=facts.ancestry,
             lost_until=facts.lost_until,
             scores=facts.scores,
+            setbacks=facts.setbacks,
         )
         return history.read(self.later_events(tape))
 
@@ -512,6 +515,7 @@ class History:
     scores: Scores = field(default_factory=Scores)
     rate_factor: float = 1.0  # see Facts
     unfrozen_names: tuple[str, ...] = ()  # likewise
+    setbacks: Setbacks = field(default_factory=Setbacks)
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> History:
         for event in events.as_events(lines):
@@ -550,6 +554,8 @@ class History:
                     self.rate_limit = event.schedule.rate_limit
                 case events.Unfrozen():
                     self.unfrozen_names = event.names
+                case events.SetBack():
+                    self.setbacks = event.setbacks
                 case events.RecipeChosen():
                     self.recipe = event.batch
                 case events.Evaluation():
@@ -569,6 +575,8 @@ class History:
                 case events.Finish():
                     self.finished = not event.stopped
                     self.is_running = False
+                    if self.setbacks.stop_reason:  # The user has been told, and may have changed the recipe since.
+                        self.setbacks = Setbacks()
         return self
 
     def _adopt(self, ancestry: Ancestry) -> None:
@@ -579,6 +587,7 @@ class History:
                 self.scores = self.scores.rolled_back(fork.outer_step, Scores())
                 self.states = [one for one in self.states if one.outer_step <= fork.outer_step]
                 self.final = self.finished = False
+                self.setbacks = Setbacks()
         if ancestry.first_incarnation >= self.ancestry.first_incarnation:
             self.ancestry = ancestry
 

@@ -119,7 +119,7 @@ class RunState:
         if saved is not None and resumption.history.final:
             self.rounds.restore_final_step(saved.facts.global_step)
         self.view = RoundsView(self.rounds)
-        self.divergence = DivergenceWatch(self.view, run_directory)
+        self.divergence = DivergenceWatch(resumption.history.setbacks, self.view, tape, run_directory)
         self._had_stopped_early = saved is not None and resumption.history.final and saved.facts.has_stopped_early
         self.best_upload = BestUpload(
             self.catalog, self.initial_model, run_spec.layout, links, run_directory, tape, self.writes
@@ -253,4 +253,5 @@ class RunState:
             damping=copy.deepcopy(self.ledger.damping),
             scale=self.catalog.scale,
             num_recipe_steps=self.shared_progress.measure.num_recipe_steps,
+            setbacks=self.divergence.setbacks,
         )

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.ancestry import Ancestry, Fork
+from hf_diloco.protocol.syncer.faults.setbacks import Setbacks
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
@@ -83,6 +84,7 @@ def _as_base(saved: SavedRun, history: History, ancestry: Ancestry, tape_bytes: 
         num_restarts=history.num_restarts,
         is_running=history.is_running,
         scores=history.scores.continued(),
+        setbacks=Setbacks(),
         lost_until=0,  # the ancestry decides whether a learner with earlier parameters may join
     )
     return replace(saved, facts=facts)
