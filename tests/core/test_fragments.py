@@ -227,3 +227,24 @@ def test_first_difference_is_none_only_for_equal_shapes(ours, theirs):
 def test_large_layouts_are_built_quickly():
     shapes = {f"{random.Random(index).random()}": (index % 97 + 1, 64) for index in range(3000)}
     assert largest_over_mean(FragmentLayout.build(shapes, 200)) <= 1.1
+
+
+@given(SHAPES, st.lists(st.lists(SHAPE, min_size=1, max_size=3), max_size=3), st.integers(1, 6))
+@settings(max_examples=50)
+def test_additions_are_appended_and_cover_each_value_once(shapes, groups, num_fragments):
+    num_fragments = min(num_fragments, most_fragments(shapes))
+    earlier, additions = FragmentLayout.build(shapes, num_fragments), ()
+    for number, group in enumerate(groups):
+        added = {f"added.{number}.{index}": shape for index, shape in enumerate(group)}
+        shapes, additions = shapes | added, (*additions, tuple(added))
+        layout = FragmentLayout.build(shapes, num_fragments, additions=additions)
+        for before, after in zip(earlier.fragments, layout.fragments, strict=True):
+            assert after.slices[: len(before.slices)] == before.slices
+        values = [
+            (piece.name, piece.first_value + index)
+            for fragment in layout.fragments
+            for piece in fragment.slices
+            for index in range(piece.num_parameters)
+        ]
+        assert sorted(values) == [(name, index) for name in sorted(shapes) for index in range(math.prod(shapes[name]))]
+        earlier = layout

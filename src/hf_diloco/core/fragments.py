@@ -2,6 +2,9 @@
 
 This follows appendix C of the Decoupled DiLoCo paper: each tensor, largest first, goes into the smallest of P bins.
 In addition, very large tensors such as embeddings are split by rows, so that every outer step has similar traffic.
+
+Tensors that a script unfreezes during a run are *additions*. Each group of them is split in the same way, and appended
+to the existing fragments. The number of fragments and the position of every earlier value thus never change.
 """
 
 import hashlib
@@ -16,6 +19,7 @@ from functools import cached_property
 from hf_diloco.errors import ConfigError, NoTrainableParametersError, Setting
 
 Shape = tuple[int, ...]
+Additions = tuple[tuple[str, ...], ...]  # the names in each group, in the order in which the run has added them
 
 # The module names that Transformers and PEFT use. The default merge rule does not depend on them.
 _EMBEDDING = re.compile(r"(^|\.)(\w*(embed\w*|_emb)|emb|wte|wpe|shared|lm_head)(\.modules_to_save\.\w+)?(\.weight)?$")
@@ -51,7 +55,7 @@ class Fragment:
     """A group of tensor slices that are synchronized together, as one flat vector in row-major order."""
 
     index: int
-    slices: tuple[FragmentSlice, ...]  # by name, then by row
+    slices: tuple[FragmentSlice, ...]  # by addition, then by name, then by row
 
     @cached_property
     def names(self) -> tuple[str, ...]:
@@ -72,7 +76,12 @@ class FragmentLayout:
 
     @classmethod
     def build(
-        cls, shapes: Mapping[str, Sequence[int]], num_fragments: int, *, adapters: Collection[str] = ()
+        cls,
+        shapes: Mapping[str, Sequence[int]],
+        num_fragments: int,
+        *,
+        adapters: Collection[str] = (),
+        additions: Additions = (),
     ) -> FragmentLayout:
         """Split tensors into ``num_fragments`` fragments of similar size, independently of the order of ``shapes``.
 
@@ -84,16 +93,23 @@ class FragmentLayout:
             shapes: Shape of each trainable tensor by name, with tied tensors listed once. Empty tensors get no slice.
             num_fragments: P in the paper. At most :func:`most_fragments`.
             adapters: Names of the tensors of an adapter. They do not affect the split or the fingerprint.
+            additions: The tensors among ``shapes`` that the run did not begin with.
 
         Raises:
             ConfigError: ``num_fragments`` is out of range, or a shape is negative.
             NoTrainableParametersError: All tensors are empty.
         """
         whole = {name: tuple(int(size) for size in shapes[name]) for name in sorted(shapes)}
-        _check(whole, num_fragments)
-        bins = _split(whole, num_fragments)
-        fragments = tuple(_fragment(index, pieces, whole) for index, pieces in enumerate(bins))
-        return cls(fragments=fragments, shapes=whole, adapters=frozenset(adapters))
+        added = added_names(additions)
+        initial = {name: shape for name, shape in whole.items() if name not in added}
+        _check(initial, num_fragments)
+        fragments = [Fragment(index=index, slices=()) for index in range(num_fragments)]
+        for group in (initial, *({name: whole[name] for name in names} for names in additions)):
+            bins = _split(group, min(num_fragments, most_fragments(group))) if most_fragments(group) else []
+            smallest_first = sorted(fragments, key=lambda fragment: fragment.num_parameters)
+            for fragment, pieces in zip(smallest_first, bins, strict=False):
+                fragments[fragment.index] = _appended(fragment, pieces, whole)
+        return cls(fragments=tuple(fragments), shapes=whole, adapters=frozenset(adapters))
 
     @property
     def num_fragments(self) -> int:
@@ -111,6 +127,11 @@ class FragmentLayout:
         ]
         described = json.dumps([sorted(self.shapes.items()), slices])
         return hashlib.blake2b(described.encode(), digest_size=16).hexdigest()
+
+
+def added_names(additions: Additions) -> set[str]:
+    """Return the names in all groups of additions."""
+    return {name for names in additions for name in names}
 
 
 def most_fragments(shapes: Mapping[str, Sequence[int]]) -> int:
@@ -235,18 +256,18 @@ def _too_large(load: int, num_bins: int, total: int) -> bool:
     return 10 * load * num_bins > 11 * total
 
 
-def _fragment(index: int, pieces: list[_Piece], shapes: Mapping[str, Shape]) -> Fragment:
-    """Build a fragment from a bin, sorting its pieces by name and row and joining adjacent ones."""
+def _appended(fragment: Fragment, pieces: list[_Piece], shapes: Mapping[str, Shape]) -> Fragment:
+    """Append a bin to a fragment, sorting its pieces by name and row and joining adjacent ones."""
     joined: list[tuple[str, int, int]] = []
     for piece in sorted(pieces, key=lambda piece: (piece.name, piece.first_row)):
         first_row = piece.first_row
         if joined and joined[-1][0] == piece.name and joined[-1][2] == first_row:
             first_row = joined.pop()[1]
         joined.append((piece.name, first_row, piece.first_row + piece.num_rows))
-    slices = []
-    offset = 0
+    slices = list(fragment.slices)
+    offset = fragment.num_parameters
     for name, first, last in joined:
         shape = (last - first, *shapes[name][1:]) if shapes[name] else ()
         slices.append(FragmentSlice(name=name, first_row=first, last_row=last, shape=shape, offset=offset))
         offset += slices[-1].num_parameters
-    return Fragment(index=index, slices=tuple(slices))
+    return Fragment(index=fragment.index, slices=tuple(slices))

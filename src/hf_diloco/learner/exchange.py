@@ -10,6 +10,7 @@ import queue
 import random
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import cache, partial
 
 import torch
@@ -18,10 +19,11 @@ from torch import Tensor
 from hf_diloco import timebase as time
 from hf_diloco.algorithm.arithmetic import exact_denormals
 from hf_diloco.algorithm.arrival import write_correction
-from hf_diloco.algorithm.codec import Encoded, decoded_slabs, digest, encoded_size, slabs
+from hf_diloco.algorithm.codec import Encoded, decode, decoded_slabs, digest, encode, encoded_size, slabs
 from hf_diloco.algorithm.grid import decode_exactly
 from hf_diloco.algorithm.kernels import arithmetic_for, check_environment
-from hf_diloco.core.fragments import Fragment, FragmentLayout
+from hf_diloco.core.fragment_values import fragment_values
+from hf_diloco.core.fragments import Additions, Fragment, FragmentLayout, Shape
 from hf_diloco.core.memory import BufferRecycler
 from hf_diloco.core.packing import pack_tensors
 from hf_diloco.data.leases.cursor import DataCursor, SavedRecords
@@ -121,6 +123,14 @@ def _add_differences(value: Tensor, payload: Tensor, wire_formats: Sequence[str]
             part.add_(step)
 
 
+def _padded(sent: SentUpdate, num_values: int, num_new_values: int) -> SentUpdate:
+    """Return an update for a fragment that has grown since, which leaves the added values unchanged."""
+    values = torch.zeros(num_new_values, dtype=torch.float32, device="cpu")
+    if sent.payload.numel():  # else the update was not finite
+        values[:num_values] = decode(sent.payload, sent.update.wire_format, (num_values,))
+    return SentUpdate(replace(sent.update, wire_format="fp32"), encode(values, "fp32"))
+
+
 def as_payload(content: bytes) -> Tensor:
     """Return a copy of the bytes as a tensor."""
     return torch.frombuffer(bytearray(content), dtype=torch.uint8) if content else _EMPTY
@@ -156,7 +166,8 @@ class Exchange:
         self._link = link
         self._accelerator = accelerator  # to which updates go
         self._buffers = BufferRecycler(max_spares=1 if accelerator else 2)  # the unpinned results of one `decoded` call
-        self._shapes = dict(hello.shapes)
+        self._build_layout = partial(FragmentLayout.build, dict(hello.shapes))
+        self._requested_names: tuple[str, ...] = ()
         self._mask_check = MaskCheck()
         self._notices: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._bytes_sent = self._bytes_received = 0  # payloads
@@ -240,6 +251,25 @@ class Exchange:
     def record_schedule(self, schedule: Schedule) -> None:
         with self._changed:
             self.send(self.state.record_schedule(schedule))
+
+    def request_parameters(self, names: tuple[str, ...]) -> None:
+        """Ask the run to add these parameters to its layout, unless that is done. Each connection asks again."""
+        if names != self._requested_names:
+            self._requested_names = names
+            with self._changed:
+                self.state.describe(unfrozen=names)
+                self.send(ms.AddParameters(names=names))
+
+    def extend_anchors(self, fragments: Sequence[Fragment], first_values: Mapping[str, Tensor]) -> None:
+        """Append the additions to the global parameters. No update can arrive, as the syncer awaits a new ``Hello``."""
+        for fragment in fragments:
+            local = self.state.fragments[fragment.index]
+            if local.anchor is not None:
+                local.anchor = fragment_values(fragment, first_values, local.anchor)
+
+    def announce_layout(self, shapes: Mapping[str, Shape], additions: Additions) -> None:
+        """Begin the connection again with an extended layout, once the updates of the earlier one are encoded."""
+        self._work.put(partial(self._announce_layout, dict(shapes), additions))
 
     def set_names_to_reset(self, names: Collection[str]) -> None:
         """Name the auxiliary state that a reset must fetch from the syncer."""
@@ -391,11 +421,7 @@ class Exchange:
             if isinstance(event, LinkUp):
                 if self.state.link.was_up:
                     logger.warning("[learner %d] reconnected to the syncer", self._learner_id)
-                if self.data is not None:
-                    self.data.cursor.link_up()
-                hello = self.state.link_up()
-                from_wire(to_wire(hello))  # raises if malformed; the syncer would reject it forever
-                self.send(hello)  # under the lock, so that it is the first message
+                self._send_hello()
             elif event.fatal is not None:
                 self._fail(event.fatal)
             else:
@@ -407,6 +433,27 @@ class Exchange:
                         "training continues" if self.state.has_trained else "reconnecting",
                     )
                 self.state.link_down(time.monotonic(), is_starting=event.is_starting)
+            self._notify()
+
+    def _send_hello(self) -> None:
+        """Begin a connection. The caller must hold the lock, so that this is the first message."""
+        if self.data is not None:
+            self.data.cursor.link_up()
+        hello = self.state.link_up()
+        from_wire(to_wire(hello))  # raises if malformed; the syncer would reject it forever
+        self.send(hello)
+
+    def _announce_layout(self, shapes: dict[str, Shape], additions: Additions) -> None:
+        self._build_layout = partial(FragmentLayout.build, shapes, additions=additions)
+        earlier = self.fragments
+        self.fragments = self._build_layout(len(earlier)).fragments if earlier else ()
+        with self._changed:
+            for local, before, after in zip(self.state.fragments, earlier, self.fragments, strict=True):
+                if local.shipped is not None:  # The syncer may have merged it.
+                    local.shipped = _padded(local.shipped, before.num_parameters, after.num_parameters)
+            self.state.describe(shapes=tuple(shapes.items()), additions=additions)
+            if self.state.link.is_up:
+                self._send_hello()
             self._notify()
 
     def _on_message(self, message: ms.Message, payload: Tensor | None, arrived_at: float) -> None:
@@ -446,7 +493,7 @@ class Exchange:
                 "; training continues from the global parameters" if message.start_over else "",
             )
         elif isinstance(message, ms.Welcome) and not self.fragments:
-            self.fragments = FragmentLayout.build(self._shapes, message.num_fragments).fragments
+            self.fragments = self._build_layout(message.num_fragments).fragments
         with self._changed:
             if isinstance(message, ms.DataLease) and self.data is not None:
                 self.data.cursor.receive(message, time.monotonic())

@@ -4,7 +4,6 @@ import json
 from collections.abc import Callable
 from typing import Any
 
-from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.errors import OtherRankError
 from hf_diloco.learner.rank import Evaluator, Rank, never
 from hf_diloco.learner.ranks.agreement import Control, Plan
@@ -117,8 +116,9 @@ class Follower(Rank):
         for operation in agreed.operations:
             if operation.kind is OperationKind.WELCOME:
                 welcome: Any = from_wire(json.loads(self._ranks.share(None)))
-                layout = FragmentLayout.build(self._parameters.shapes, welcome.num_fragments)
-                self._take_welcome(welcome, layout.fragments)
+                self._take_welcome(welcome)
+            elif operation.kind is OperationKind.EXTEND:
+                self._extend_layout()
             elif operation.kind is OperationKind.SUPPLY:
                 self._supply()
             else:

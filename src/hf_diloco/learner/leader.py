@@ -250,6 +250,8 @@ class Leader(Rank):
             mean_rate=self._mean_rate.read() * self._scaling.limit_factor,
         )
         exchange.step(loss, rate)
+        if unfrozen := self._parameters.unfrozen_names:
+            exchange.request_parameters(unfrozen)
         self._watch_auxiliary()
         state.has_new_optimizer = self.optimizer_state.is_new
         state.found_summary_inflated = self.optimizer_state.found_summary_inflated
@@ -437,19 +439,27 @@ class Leader(Rank):
         if self._welcome is not None:  # the welcome would replace it with the default
             plan.schedule = self._exchange.plan_schedule(plan.steps)
         agreed = self._agree(plan)
+        additions = self._additions
         done = [(operation, self._perform(operation)) for operation in agreed.operations]
         self._exchange.complete_boundary(agreed.steps, agreed.tokens, done)
+        if self._additions != additions:
+            self._exchange.announce_layout(self._parameters.shapes, self._additions)
         self._follow_schedule(agreed)
         if agreed.schedule is not None:
             self._exchange.record_schedule(agreed.schedule)
         return agreed.control
 
     def _perform(self, operation: Operation) -> Snapshot | None:
+        if operation.kind is OperationKind.EXTEND:
+            first_values = self._extend_layout(self._state.additions)
+            self._exchange.extend_anchors(self._fragments, first_values)
+            self._mean_rate.follow(self._parameters.stored.values())
+            return None
         welcome = self._state.welcome
         assert welcome is not None
         if operation.kind is OperationKind.WELCOME:
             self._ranks.share(json.dumps(to_wire(welcome)).encode())
-            self._take_welcome(welcome, self._exchange.fragments)
+            self._take_welcome(welcome)
             return None
         if operation.kind is OperationKind.SUPPLY:
             self._supply()

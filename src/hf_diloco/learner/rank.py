@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.core.fragments import Fragment
+from hf_diloco.core.fragments import Additions, Fragment, FragmentLayout, added_names
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.packing import unpack_tensors
 from hf_diloco.data.tokens import Count
@@ -81,6 +81,7 @@ class Rank:
         self.script_rate = self._scaling.script_rate
         self._state: LearnerState | None = None  # only on rank 0
         self._fragments: Sequence[Fragment] = ()
+        self._additions: Additions = ()
         self._welcome: ms.Welcome | None = None
         self._auxiliary_watcher: AuxiliaryWatcher | None = None  # after joining
         self._save_checked_at = 0  # a step of the recipe
@@ -340,13 +341,27 @@ class Rank:
             return self._apply(operation)
         return None
 
-    def _take_welcome(self, welcome: ms.Welcome, fragments: Sequence[Fragment]) -> None:
+    def _take_welcome(self, welcome: ms.Welcome) -> None:
         if self._welcome is None:
             if welcome.digest_to_check:
                 self._check_digest(welcome.digest_to_check)
-            self._scaling.begin(welcome.weight_decay_factor)
-        self._welcome, self._fragments = welcome, fragments
+            find_unfrozen = partial(self._parameters.find_unfrozen, members_of(self._optimizer))
+            self._scaling.begin(welcome.weight_decay_factor, find_unfrozen)
+        self._welcome = welcome
         self.position.begin(self._welcome)
+        self._split(welcome.num_fragments)
+
+    def _extend_layout(self, additions: Additions | None = None) -> dict[str, Tensor]:
+        """Adopt the additions that rank 0 passes. On that rank, return the values that they had while frozen."""
+        self._additions = tuple(map(tuple, json.loads(self._ranks.share(json.dumps(additions).encode()))))
+        first_values = self._parameters.add(sorted(added_names(self._additions)))
+        if self._fragments:
+            self._split(len(self._fragments))
+        return first_values
+
+    def _split(self, num_fragments: int) -> None:
+        layout = FragmentLayout.build(self._parameters.shapes, num_fragments, additions=self._additions)
+        self._fragments = layout.fragments
         self._ranks.expect(
             [fragment.num_parameters for fragment in self._fragments],
             [self._parameters.held_spans(fragment) for fragment in self._fragments],

@@ -302,6 +302,12 @@ class Unfrozen(Event, kw_only=True, tag="unfrozen"):
     names: tuple[str, ...]
 
 
+class LayoutExtended(Event, kw_only=True, tag="layout_extended"):
+    """Records that the run adds frozen parameters to its fragments, for which the syncer stops and resumes it."""
+
+    names: tuple[str, ...]
+
+
 class Late(Event, kw_only=True, tag="late"):
     """Records that an update arrived too late to be merged. The learner's next update includes its changes."""
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from hf_diloco.core.fragments import FragmentLayout, most_fragments
+from hf_diloco.core.fragments import FragmentLayout, Shape, most_fragments
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict, with_given
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
@@ -72,7 +72,7 @@ class RunSpec:
         )
         first = StoredHello.of(hello)
         recipe = RecipeBatch.proposed_by(learner_id, first.step, config.recipe_learners, first.recipe_step)
-        return cls(resolved, layout, first, learner_id, recipe)
+        return cls(resolved, _stored_layout(resolved, first) if first.additions else layout, first, learner_id, recipe)
 
     def to_dict(self) -> dict[str, Any]:
         return {
@@ -92,9 +92,8 @@ class RunSpec:
             recipe = msgspec.convert(values["recipe"], RecipeBatch)
         except msgspec.ValidationError as error:
             raise ConfigError(f"The run has stored an invalid first learner or recipe: {error}.") from None
-        layout = FragmentLayout.build(dict(hello.shapes), config.num_fragments, adapters=hello.adapters)
         optional = {name: values[name] for name in _OPTIONAL if name in values}
-        return cls(config, layout, hello, int(values["learner_id"]), recipe=recipe, **optional)
+        return cls(config, _stored_layout(config, hello), hello, int(values["learner_id"]), recipe=recipe, **optional)
 
     @property
     def num_epochs(self) -> float | None:
@@ -140,6 +139,17 @@ class RunSpec:
             resized.hello = dataclasses.replace(self.hello, data=self.hello.data._replace(num_epochs=amount))
             resized.estimated_steps = math.ceil(self.last_step * amount / previous)
         return resized
+
+    def with_parameters(self, shapes: Mapping[str, Shape]) -> RunSpec:
+        """Return this run with one more group of additions in its layout."""
+        additions = (*self.hello.additions, tuple(sorted(shapes)))
+        hello = dataclasses.replace(self.hello, shapes=(*self.hello.shapes, *shapes.items()), additions=additions)
+        return dataclasses.replace(self, hello=hello, layout=_stored_layout(self.config, hello))
+
+    def with_layout_of(self, other: RunSpec) -> RunSpec:
+        """Return this run with the layout that it had at another time."""
+        hello = dataclasses.replace(self.hello, shapes=other.hello.shapes, additions=other.hello.additions)
+        return dataclasses.replace(self, hello=hello, layout=other.layout)
 
     @property
     def schedule_steps(self) -> int:
@@ -227,6 +237,11 @@ class RunSpec:
             return False
         self.config = dataclasses.replace(self.config, total_steps=hello.total_steps)
         return True
+
+
+def _stored_layout(config: SyncerConfig, hello: StoredHello) -> FragmentLayout:
+    shapes = dict(hello.shapes)
+    return FragmentLayout.build(shapes, config.num_fragments, adapters=hello.adapters, additions=hello.additions)
 
 
 def layout_of(

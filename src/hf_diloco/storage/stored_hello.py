@@ -3,6 +3,7 @@
 import math
 from dataclasses import dataclass, field, fields
 
+from hf_diloco.core.fragments import Additions
 from hf_diloco.core.scalars import plain
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.messages import Hello
@@ -18,6 +19,7 @@ class StoredHello:
     incarnation: str
     library_version: str
     shapes: tuple[tuple[str, tuple[int, ...]], ...]
+    additions: Additions = ()  # These and `shapes` grow with the run's layout.
     adapters: tuple[str, ...] = ()
     stands_for: int = 0
     constants_digest: str

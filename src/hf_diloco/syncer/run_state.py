@@ -124,7 +124,7 @@ class RunState:
         self.best_upload = BestUpload(
             self.catalog, self.initial_model, run_spec.layout, links, run_directory, tape, self.writes
         )
-        self.score_reports = ScoreReports(self.catalog, self.view, tape, links, run_directory.path)
+        self.score_reports = ScoreReports(self.catalog, run_spec.layout, self.view, tape, links, run_directory.path)
         if saved is not None and resumption.history.final and not resumption.history.finished:
             self.score_reports.expect_returns({who: self.ledger.account(who).host for who in self.view.members})
         first_step = self.catalog.scale.step(self.outer_step)

@@ -5,7 +5,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from functools import partial
@@ -16,15 +16,17 @@ from torch import Tensor
 from hf_diloco.algorithm.kernels import check_environment
 from hf_diloco.algorithm.recipe import check_custom_parts
 from hf_diloco.core.factories import require_registered
+from hf_diloco.core.fragments import first_difference
 from hf_diloco.core.settings import SyncerConfig, config_to_dict
 from hf_diloco.data.leases.declaration import resolve_declaration
 from hf_diloco.errors import ConfigError, DiLoCoError, MessageError
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.shards import COORDINATOR
-from hf_diloco.protocol.syncer.ending.stages import RunPhase
+from hf_diloco.protocol.shards import COORDINATOR, FIRST_SHARD_LINK_ID
+from hf_diloco.protocol.syncer.ending.stages import MERGING, RunPhase
 from hf_diloco.protocol.syncer.membership.hangs import only_stalled_remain
 from hf_diloco.storage import events
+from hf_diloco.storage.global_model.additions import save_with_additions
 from hf_diloco.storage.global_model.copies import HeldCopies
 from hf_diloco.storage.migrations.streams import in_keys_of_run, missing_key_versions
 from hf_diloco.storage.mirror.background import Mirror
@@ -59,6 +61,7 @@ _STATUS_EVERY_SECONDS = 1.0
 _STOP_POLL_SECONDS = 0.1  # `stop` runs in signal handlers, so it cannot wake the event loop
 _STOP_BACKLOG_SECONDS = 1.0  # limits the time for queued events after `stop`, because learners may keep sending
 _CLOSE_DRAIN_SECONDS = 5.0
+_EXTENDING = "the syncer adds parameters that a script has unfrozen"
 
 
 class Syncer:
@@ -132,6 +135,7 @@ class Syncer:
         self._status_at = 0.0
         self._load = ProcessLoad()
         self._exporter = ThreadPoolExecutor(1, "hf-diloco export")
+        self._extended_spec: RunSpec | None = None  # The run adopts this layout before the next event.
         self._run: RunCoordinator  # exists in the phase RUNNING
 
     def run(self, leave_model: Callable[[], None] | None = None) -> None:
@@ -156,16 +160,7 @@ class Syncer:
             self._links.open()
             self._directory.write_address(self._links.address)
             self._directory.write_config(self.config)
-            self._tape.record(
-                events.Start(
-                    time=time.time(),
-                    incarnation=self._resumption.incarnation,
-                    address=self._links.address,
-                    config=config_to_dict(self.config),
-                    run_date=self._run_date,
-                ),
-                durable=True,
-            )
+            self._record_start()
             if backup is not None:
                 self._tape.warn(f"Upgraded the run directory. The original is in {backup}; delete it to free space.")
             for warning in self._resumption.warnings:
@@ -215,6 +210,16 @@ class Syncer:
                 self._run.close()
             self._links.close(drain_seconds=_CLOSE_DRAIN_SECONDS)
             self._tape.close()
+
+    def _record_start(self) -> None:
+        start = events.Start(
+            time=time.time(),
+            incarnation=self._resumption.incarnation,
+            address=self._links.address,
+            config=config_to_dict(self.config),
+            run_date=self._run_date,
+        )
+        self._tape.record(start, durable=True)
 
     def _gives_up(self) -> bool:
         """Return whether a wait for a disk must end, after a signal or at the deadline of `hf-diloco stop`."""
@@ -406,6 +411,8 @@ class Syncer:
         """Handle an event, or the timeouts if there is none, and then the reports of the shards."""
         if event is not None:
             self._on_link_event(event)
+        if self._extended_spec is not None:
+            self._extend_layout()
         if self.phase is not Phase.RUNNING:
             return
         is_goodbye = isinstance(event, Received) and isinstance(event.message, ms.Goodbye)
@@ -427,6 +434,9 @@ class Syncer:
             try:
                 if isinstance(event.message, ms.Hello):
                     self._on_hello(event.learner_id, event.message)
+                elif self.phase is Phase.RUNNING and isinstance(event.message, ms.AddParameters):
+                    if self._run.is_connected(event.learner_id):
+                        self._request_parameters(event.learner_id, event.message.names)
                 elif self.phase is Phase.RUNNING:
                     self._run.take(event.learner_id, event.message, event.payload)
             except Exception as error:
@@ -478,10 +488,63 @@ class Syncer:
         if admission.rejection_reason:
             # A learner that was running may read the new settings of the run when it restarts.
             self._reject(learner_id, admission.rejection_reason, is_final=not hello.held)
+        elif self._request_parameters(learner_id, [*dict(hello.shapes), *hello.unfrozen]):
+            return
+        elif hello.additions != (additions := self._run.run_spec.hello.additions):
+            self._links.send([learner_id], ms.ExtendLayout(additions=additions))
+        elif difference := first_difference(self._run.run_spec.layout.shapes, dict(hello.shapes)):
+            self._reject(learner_id, f"The run cannot add parameters now: {difference}.", is_final=True)
         else:
             if self._run.view.phase is not RunPhase.FINISHED:
                 self._run_clock.start(time.monotonic())
             self._run.join(learner_id, hello, admission)
+
+    def _request_parameters(self, learner_id: int, names: Iterable[str]) -> bool:
+        """Have the frozen ones among these parameters added to the layout, and return whether the learner must go."""
+        run = self._run
+        frozen = run.initial_model.auxiliary.tensors
+        shapes = {name: tuple(frozen[name].shape) for name in names if name in frozen}
+        if not shapes or not run.rounds.has_values or run.view.phase not in MERGING:
+            return False
+        run_spec = run.run_spec.with_parameters(shapes)
+        try:
+            check_capacity(run_spec.layout, self.config, COORDINATOR, None)
+        except ConfigError as error:
+            self._reject(learner_id, f"The run cannot train what its script has unfrozen. {error}", is_final=True)
+            run.disconnect(learner_id, str(error))  # Its later updates would count steps that they lack.
+        else:
+            self._extended_spec = run_spec
+            self._links.drop(learner_id, _EXTENDING)
+        return True
+
+    def _extend_layout(self) -> None:
+        """Stop the run and resume it with a larger layout. Its learners and shards see a restart of the syncer."""
+        run, extended = self._run, self._extended_spec
+        assert extended is not None
+        self._extended_spec = None
+        names = extended.hello.additions[-1]
+        logger.info("[syncer · step %d] Adding %d unfrozen parameters (the first: %r).", run.step, len(names), names[0])
+        for member in run.view.members.connected():
+            self._links.drop(member.learner_id, _EXTENDING)
+        run.save()
+        if not run.saved:  # The syncer was stopped while a shard was missing.
+            return
+        saved = latest_run(self._directory)
+        assert saved is not None
+        self._tape.record(events.LayoutExtended(names=names))
+        write = partial(save_with_additions, saved, saved.run_spec.with_layout_of(extended))
+        run.writes.retry(Write.CHECKPOINT, write, self._pump.wait)
+        self._record_finish(has_ended=False)
+        run.close()
+        self.phase = Phase.RESTORING
+        del run, self._run  # The memory may not hold both models.
+        for index in range(1, self.config.syncer_shards):
+            self._links.drop(FIRST_SHARD_LINK_ID + index, _EXTENDING)
+        self._shards = self._pump.shards = RemoteShards(self.config, self._links, self._directory, self._tape)
+        self._resumption = Resumption(self.config, self._directory, epochs=self._epochs)
+        self._record_start()
+        self._resume()
+        self._suspension.repeat()
 
     def _check_capacity(self, learner_id: int, hello: ms.Hello) -> None:
         try:

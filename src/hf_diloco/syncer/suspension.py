@@ -33,6 +33,10 @@ class Suspension:
         self._read(now)
         return now >= self._deadline
 
+    def repeat(self) -> None:
+        """Pass the request on again, if there is one, because the run was resumed."""
+        self._is_passed_on = False
+
     def poll(self, run: RunCoordinator | None, tape: Tape, now: float) -> bool:
         """Pass a new request on to the learners, and return whether the syncer should stop now, for any reason."""
         if run is not None and run.divergence.refusal is not None:

@@ -1,6 +1,7 @@
-"""Tests that a new process trains the parameters that a callback had unfrozen before it joined."""
+"""Tests that the parameters that a callback unfreezes are trained as they are alone, also by a later process."""
 
 import pytest
+import torch
 from test_distributed_data import learner, table
 from transformers import TrainerCallback
 
@@ -21,6 +22,42 @@ class FreezesByEpoch(TrainerCallback):
     def on_epoch_begin(self, args, state, control, model, **kwargs):
         if state.epoch in self.changes:
             model.layers[0].requires_grad_(self.changes[state.epoch])
+
+
+class UnfreezesAfterOneEpoch(TrainerCallback):
+    def on_epoch_begin(self, args, state, control, model, **kwargs):
+        if state.epoch == 1:
+            model.requires_grad_(True)
+
+
+def with_frozen_embedding(run, learner_id, *, is_held, num_epochs=2):
+    """Return a Trainer whose script freezes a layer before ``train()``. Its own optimizer leaves such layers out."""
+    trainer = learner(run, learner_id, table(16), num_train_epochs=num_epochs, max_grad_norm=0.1)
+    trainer.model.layers[0].requires_grad_(False)
+    trainer.add_callback(UnfreezesAfterOneEpoch())
+    if is_held:
+        trainer.optimizer = torch.optim.AdamW(trainer.model.parameters(), lr=1e-3)
+    return trainer
+
+
+@pytest.mark.parametrize("is_held", [True, False])
+def test_single_learner_equals_plain_training(run, is_held):
+    run = run(wire_format="fp32")
+    plain = with_frozen_embedding(run, None, is_held=is_held)
+    plain.train()
+    run.train(alone := with_frozen_embedding(run, 0, is_held=is_held))
+    torch.testing.assert_close(alone.model.state_dict(), plain.model.state_dict(), atol=1e-5, rtol=0)
+    assert ("layers.0.weight" in latest_run(run.directory).run_spec.layout.shapes) == is_held
+
+
+def test_new_process_trains_the_layers_that_the_run_has_added(run):
+    first = run()
+    first.train(before := with_frozen_embedding(first, 0, is_held=True))
+    second = run(may_extend=True)
+    second.train(after := with_frozen_embedding(second, 0, is_held=True, num_epochs=3))
+    weight = after.model.layers[0].weight
+    assert weight.equal(latest_run(second.directory).tensors()["layers.0.weight"])
+    assert not weight.equal(before.model.layers[0].weight)
 
 
 @pytest.mark.parametrize(("changes", "is_trained"), [({1: True}, True), ({}, False), ({1: True, 2: False}, False)])

@@ -562,18 +562,19 @@ def test_raises_if_no_tokens_are_counted(start, counted):
     assert loop.updates == counted + 10
 
 
-def test_unfreezing_during_training_raises(start):
-    loop = Loop(start(total_steps=1000, link_timeout_seconds=1))
-    loop.model.lm_head.requires_grad_(False)
-    loop.model.model.norm.requires_grad_(False)
-
+def test_single_learner_that_unfreezes_equals_plain_training(start):
     def unfreeze(loop):
         if loop.updates == 5:
             loop.model.requires_grad_(True)
 
-    with pytest.raises(UnsupportedError, match=r"'model\.norm\.weight' was frozen .*1 others"):
-        loop.train(1000, at=unfreeze)
-    assert loop.updates == 5
+    run = start(total_steps=20, wire_format="fp32")
+    plain, loop = Loop(max_steps=20), Loop(run, max_steps=20)
+    for one in (plain, loop):
+        one.model.model.requires_grad_(False)
+        one.train(20, at=unfreeze)
+    assert run.has_ended()
+    assert loop.holds(run.model())
+    torch.testing.assert_close(loop.model.state_dict(), plain.model.state_dict(), atol=1e-5, rtol=0)
 
 
 def test_recreating_diloco_does_not_duplicate_checkpoint_registration(tmp_path):

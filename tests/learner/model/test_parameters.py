@@ -356,3 +356,36 @@ def test_digest_depends_only_on_frozen_weights():
     assert digests(make(dtype=torch.bfloat16)) == digest
     tenth = digests(make(fill=0.1))
     assert digests(make(fill=0.1, dtype=torch.bfloat16)) != tenth
+
+
+def with_lora():
+    from peft import LoraConfig, get_peft_model
+
+    return get_peft_model(llama(), LoraConfig(target_modules=["q_proj"]))
+
+
+@pytest.mark.parametrize(
+    ("make", "num_ranks", "remedy"),
+    [(with_lora, 1, "modules_to_save"), (llama, 2, "DDP averages only .* on_train_begin")],
+)
+def test_unfreezing_is_refused_if_the_result_would_be_wrong(make, num_ranks, remedy):
+    model = make()
+    model.get_input_embeddings().requires_grad_(False)
+    parameters = ModelParameters(model)
+    parameters.gathering.size = num_ranks
+    trained = [one for one in model.parameters() if one.requires_grad]
+    model.get_input_embeddings().requires_grad_(True)
+    parameters.find_unfrozen([torch.optim.SGD(trained)])  # An optimizer that does not hold it leaves it as it is.
+    parameters.check_trainable()
+    parameters.find_unfrozen([torch.optim.SGD(model.parameters())])
+    with pytest.raises(UnsupportedError, match=f"embed_tokens.weight' was unfrozen, but .*{remedy}"):
+        parameters.check_trainable()
+    assert not parameters.unfrozen_names
+
+
+def test_base_model_stays_out_of_the_layout_although_the_optimizer_holds_it():
+    model = with_lora()
+    parameters = ModelParameters(model, optimizer=(optimizer := torch.optim.AdamW(model.parameters())))
+    parameters.find_unfrozen([optimizer])
+    assert not parameters.unfrozen_names
+    assert all("lora_" in name for name in parameters.run_tensors())

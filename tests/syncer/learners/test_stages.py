@@ -4,6 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.syncer.ending.stages import RunPhase
@@ -31,7 +32,8 @@ class Syncer:
         self.incarnation += 1
         self.catalog = Catalog(read_history(self.directory.tape).scores, Ancestry(), ())
         rounds = Mock(incarnation=self.incarnation, phase=RunPhase.TRAINING)
-        self.evaluations = ScoreReports(self.catalog, rounds, self.tape, self.links, self.directory.path)
+        layout = FragmentLayout.build({"weight": (1,)}, 1)
+        self.evaluations = ScoreReports(self.catalog, layout, rounds, self.tape, self.links, self.directory.path)
 
     def report(self, learner_id, data, value, *, metric="loss", first_syncer=None, model="global"):
         self.evaluations.join(learner_id, Mock(host="host"))

@@ -34,6 +34,7 @@ class AuxiliarySender:
         self._shapes = {name: stored.shape for name, stored in tensors.items()}
         self._dtypes = {name: stored.tensor.dtype for name, stored in tensors.items()}
         self._saved = parameters.saved_names()
+        self._trainable = parameters.trainable  # A frozen parameter may join these after it was read.
         self._warned: set[tuple[str, str]] = set()
         self._announced = (0, 0)  # The number of the connection, and how many large tensors it was told of.
 
@@ -104,7 +105,7 @@ class AuxiliarySender:
         """Return whether the syncer can store such a value in place of the initial one."""
         if name == OPTIMIZER_SUMMARY:
             return True
-        if shape != self._shapes.get(name):
+        if shape != self._shapes.get(name) or name in self._trainable:
             return False
         return dtype == self._dtypes[name] or (dtype.is_floating_point and self._dtypes[name].is_floating_point)
 

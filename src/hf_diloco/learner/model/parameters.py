@@ -2,7 +2,7 @@
 
 import math
 import warnings
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -58,6 +58,9 @@ class ModelParameters:
     Updates are computed in fp32 and applied in place, so that references in optimizers, compiled graphs and tied layers
     remain valid. Tied parameters are only listed once.
 
+    A frozen parameter becomes *unfrozen* when an optimizer is about to change it, and *trainable* when the run has
+    added it to its layout. In between, its progress stays in the model, and its first value is kept to measure that.
+
     Call :meth:`read`, :meth:`add_` and :meth:`write_` from the training thread between two steps, when no gradients or
     saved activations refer to the old values. All ranks must make the same calls in the same order.
 
@@ -81,13 +84,15 @@ class ModelParameters:
         self._prepare_write()
         self._walk = ModuleWalk(self.model, _canonical)
         parameters, _ = self._walk.tensors()
-        copies = Copies(optimizer)
+        copies = self._copies = Copies(optimizer)
         stored = {name: _stored(name, parameter, self.gathering, copies) for name, parameter in parameters.items()}
         check_parallelism(self.model, parameters, group)
         self.repeats_batch = repeats_batch(self.model)  # if so, another rank counts the tokens
         self.splits_sequences = splits_sequences()  # if so, each rank counts the tokens of its own part
         self._trainable = {name: of for name, of in stored.items() if of.tensor.requires_grad}
         self._frozen = {name: of for name, of in stored.items() if not of.tensor.requires_grad}
+        self._unfrozen: dict[str, tuple[Stored, Tensor | None]] = {}  # Only rank 0 has the first values.
+        self.trainable: dict[str, Tensor] = {name: of.tensor for name, of in self._trainable.items()}
         self._owners = [
             (f"{_canonical(prefix)}.{name}".lstrip("."), module, name)
             for prefix, module in self.model.named_modules()
@@ -106,6 +111,7 @@ class ModelParameters:
         # Only one of the two kinds is shared, because sharing both would change the digests that runs store.
         derived = (inactive_adapter_names(self.model) or residual_names(self.model)) if self.adapter_names else []
         self._derived_names = set(map(_canonical, derived)) - set(self._head_names)
+        self._untrainable: UnsupportedError | None = None  # by find_unfrozen()
         self.digest_alias = ""  # by auxiliary_digest()
         self.frozen_tensors: dict[str, FrozenTensor] = {}  # on rank 0, by auxiliary_digest()
         self._shared_digests: dict[str, str] = {}
@@ -128,7 +134,7 @@ class ModelParameters:
                 module.training = was_training
 
     def check_trainable(self) -> None:
-        """Raise ``UnsupportedError`` if the script has unfrozen a parameter, or has reparametrized a trained one."""
+        """Raise ``UnsupportedError`` if the script has reparametrized a trained parameter."""
         for full_name, module, name in self._owners:
             if name not in module._parameters:
                 raise UnsupportedError(
@@ -136,15 +142,71 @@ class ModelParameters:
                     "its own mask, and RUN_DIR/model would have none. Prune before the training begins, and start a "
                     "new run. To prune in stages, use one run for each, and start it from the previous model."
                 )
-        found = [name for name, of in self._frozen.items() if of.tensor.requires_grad]
-        if found:
-            raise UnsupportedError(
-                f"{found[0]!r} was frozen when training started but is now trainable (as are {len(found) - 1} "
-                "others). Only parameters that are trainable at the start are synchronized. Make it trainable from "
-                "the start with a learning rate of 0, or use a separate run for each stage. If the optimizer holds it, "
-                "a Trainer callback may freeze it in on_train_begin, and unfreeze it later. A loop may also freeze it "
-                "after accelerator.prepare, if it passes DistributedDataParallelKwargs(find_unused_parameters=True)."
+        if self._untrainable is not None:
+            raise self._untrainable
+
+    # -------------------------------------------------------------------------------------------------- unfreezing
+
+    @property
+    def named(self) -> dict[str, Tensor]:
+        """All parameters, whether they are frozen or not."""
+        unfrozen = {name: stored.tensor for name, (stored, _) in self._unfrozen.items()}
+        return {name: stored.tensor for name, stored in self._frozen.items()} | unfrozen | self.trainable
+
+    @property
+    def unfrozen_names(self) -> tuple[str, ...]:
+        """The parameters that the script trains, and that the run has yet to add."""
+        return tuple(self._unfrozen)
+
+    def find_unfrozen(self, optimizers: Sequence[Any]) -> None:
+        """Keep the values of the frozen parameters that the next step changes. If there are any, this call blocks."""
+        names = [name for name, stored in self._frozen.items() if stored.tensor.requires_grad]
+        if not names:
+            return
+        held = {id(tensor) for one in optimizers for group in one.param_groups for tensor in group["params"]}
+        for name in names:
+            if id(self._frozen[name].tensor) not in held:
+                continue
+            if problem := self._why_untrainable(name):
+                # An error inside the optimizer's step could be taken for a crash, which is answered with a restart.
+                self._untrainable = self._untrainable or UnsupportedError(f"{name!r} was unfrozen, but {problem}")
+            else:
+                self._set_unfrozen(name)
+
+    def _set_unfrozen(self, name: str) -> None:
+        stored = self._frozen.pop(name)
+        self._unfrozen[name] = stored, stored.whole()
+
+    def _why_untrainable(self, name: str) -> str | None:
+        is_exported = self.adapter_names is None or name in self.adapter_names.values()
+        if not is_exported or name in self._opaque_names:
+            return (
+                "the run stores neither an adapter's base model nor quantized weights. Make it trainable from the "
+                "start, for example with modules_to_save, and give it a learning rate of 0 at first."
             )
+        if self.gathering.size > 1 and isinstance(self._frozen[name], WholeTensor):
+            return (
+                "DDP averages only the gradients of parameters that were trainable when it wrapped the model. Freeze "
+                "it in a Trainer callback's on_train_begin, or after accelerator.prepare with "
+                "DistributedDataParallelKwargs(find_unused_parameters=True)."
+            )
+        return None
+
+    def add(self, names: Iterable[str]) -> dict[str, Tensor]:
+        """Make parameters trainable, and return the values that they had while frozen, on rank 0. This call blocks."""
+        self._prepare_write()
+        first_values = {}
+        for name in names:
+            if name in self._trainable:
+                continue
+            if name in self._frozen:  # The script has not reached that point yet.
+                self._set_unfrozen(name)
+            stored, value = self._unfrozen.pop(name)
+            self._trainable[name] = stored if isinstance(stored, ZeroTensor) else CopiedTensor(stored, self._copies)
+            self.trainable[name], self.shapes[name] = stored.tensor, stored.shape
+            if value is not None:
+                first_values[name] = value
+        return first_values
 
     # ------------------------------------------------------------------------------------------------ one fragment
 
@@ -259,10 +321,6 @@ class ModelParameters:
         return " and ".join(sorted(str(dtype).removeprefix("torch.") for dtype in dtypes)) or "float32"
 
     @property
-    def trainable(self) -> Mapping[str, Tensor]:
-        return {name: stored.tensor for name, stored in self._trainable.items()}
-
-    @property
     def stored(self) -> Mapping[str, Stored]:
         """The trainable parameters, with the part of each that this rank stores."""
         return self._trainable
@@ -318,7 +376,8 @@ class ModelParameters:
     def run_tensors(self) -> dict[str, Stored]:
         """Return all tensors that the run stores, whether it trains them or not."""
         self.undo_rescaling()
-        return {name: stored for name, stored, _ in self._saved_auxiliary()} | self._trainable
+        unfrozen = {name: stored for name, (stored, _) in self._unfrozen.items()}
+        return {name: stored for name, stored, _ in self._saved_auxiliary()} | unfrozen | self._trainable
 
     def read_whole(self, names: Container[str]) -> dict[str, Tensor]:
         """Return CPU copies of some :meth:`run_tensors` on rank 0, and nothing on other ranks."""

@@ -26,11 +26,15 @@ class MeanRate:
     """
 
     def __init__(self, parameters: Iterable[Stored], optimizer: Any) -> None:
-        self._sizes = [(one.tensor, math.prod(one.shape)) for one in parameters]
-        self._num_values = sum(size for _, size in self._sizes)
+        self.follow(parameters)
         self._optimizers = [one for one in members_of(optimizer) if hasattr(one, "param_groups")]
         peaks = [rate for key in ("lr", "initial_lr", "max_lr") for _, rate in self._group_rates(key)]
         self._peak = max([1.0, *peaks])
+
+    def follow(self, parameters: Iterable[Stored]) -> None:
+        """Take the mean over these parameters from now on."""
+        self._sizes = [(one.tensor, math.prod(one.shape)) for one in parameters]
+        self._num_values = sum(size for _, size in self._sizes)
 
     def read(self) -> float:
         """Return the present value, which is above 0."""

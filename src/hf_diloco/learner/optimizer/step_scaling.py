@@ -66,11 +66,12 @@ class StepScaling:
         """Tells whether the latest step has followed the schedule's damping."""
         return next((one for one in self._members if one.damping.obstacle), self._members[0]).damping
 
-    def begin(self, decay_factor: float) -> None:
+    def begin(self, decay_factor: float, before_any_step: Callable[[], None] = lambda: None) -> None:
         """Start scaling the optimizer's steps, with the decay factor that applies until the first schedule."""
         self.schedule = Schedule(decay_factor=decay_factor)
         for member in self._members:
             if hasattr(member.optimizer, "param_groups"):
+                self._hooks.callback(around_steps(member.optimizer, before=before_any_step))
                 self._add_hooks(member)
 
     def _add_hooks(self, member: _Member) -> None:

@@ -157,7 +157,7 @@ class SeveralRanks:
         return not self._pending and not self._announced
 
     def expect(self, fragment_sizes: Sequence[int], held: Sequence[Spans] | None = None) -> None:
-        if self._fragment_sizes:  # the layout of a run never changes, and transfers may be in flight
+        if self._fragment_sizes == fragment_sizes:  # Transfers may be in flight, as they are not when a layout grows.
             return
         self._fragment_sizes = fragment_sizes
         spans = None

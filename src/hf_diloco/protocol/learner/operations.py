@@ -29,6 +29,7 @@ class OperationKind(IntEnum):
     ADVANCE_CLOCK = 7  # advance the clock to the syncer's outer step, and leave the model as it is
     EVALUATE = 8  # evaluate the published values after this boundary
     MIX = 9  # payload: the published value, which is interpolated with the live one (local_mix)
+    EXTEND = 10  # append the run's additions to the fragments
 
     @property
     def has_payload(self) -> bool:

@@ -17,6 +17,7 @@ from dataclasses import replace
 from enum import Flag, auto
 from typing import Any
 
+from hf_diloco.core.fragments import Additions
 from hf_diloco.errors import LearnerRefusedError, MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.damping_obstacle import DampingObstacle
@@ -99,6 +100,7 @@ class LearnerState:
         # because a replay applies only the last schedule of each step, and would otherwise miss the advance.
         self._min_global_step = 0.0
         self.values_request = ms.SendValues()
+        self.additions: Additions = ()  # of the run's layout
         self.must_evaluate = False
         self.best_score: float | None = None  # of the run's previous evaluations
         self._pause_at_step: int | None = None  # in a replay, the inner step to pause at
@@ -283,8 +285,12 @@ class LearnerState:
 
     def hello_with(self, **changes: Any) -> ms.Hello:
         """Replace fields of the learner's description, and return the ``Hello`` that starts this connection again."""
-        self._hello = replace(self._hello, **changes)
+        self.describe(**changes)
         return self.link_up()
+
+    def describe(self, **changes: Any) -> None:
+        """Replace fields of the learner's description for its later connections."""
+        self._hello = replace(self._hello, **changes)
 
     def link_down(self, now: float, *, is_starting: bool = False) -> None:
         """Record a lost connection. Unmerged steps and received global updates are kept."""
@@ -317,6 +323,8 @@ class LearnerState:
             case ms.Welcome():
                 self._on_welcome(message)
                 return self.fetch.take_request(message)
+            case ms.ExtendLayout():
+                self._on_extend_layout(message.additions)
             case ms.Supplied():
                 self.fetch.complete()
             case ms.AuxiliaryReceived():
@@ -402,6 +410,15 @@ class LearnerState:
             self._copy_budget = CopyBudget(
                 self._hello.num_parameters, message.num_fragments, message.sync_every, self._hello.apply_lag_steps
             )
+
+    def _on_extend_layout(self, additions: Additions) -> None:
+        if additions[: len(self.additions)] != self.additions:
+            raise LearnerRefusedError(
+                "The run has gone back to before this learner unfroze some parameters. Restart this learner to join it."
+            )
+        if additions != self.additions:  # else the answer to an earlier connection's request is under way
+            self.additions = additions
+            self._prioritize(OperationKind.EXTEND)
 
     def _on_checkpoint_ahead(self, message: ms.CheckpointAhead) -> None:
         self.is_checkpoint_ahead = True

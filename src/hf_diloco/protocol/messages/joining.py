@@ -3,6 +3,7 @@
 import math
 from dataclasses import field
 
+from hf_diloco.core.fragments import Additions
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.data_records import DataPlan, DataSpec, FileList
@@ -21,6 +22,8 @@ class Hello(Message):
     incarnation: str  # This identifies the learner process and its run, and stays the same after reconnecting.
     host: str  # Log messages show this hostname and pid.
     shapes: tuple[tuple[str, tuple[int, ...]], ...]  # Each trainable tensor has a canonical name and a shape.
+    additions: Additions = ()  # The learner knows that the run has added these of them. See `ExtendLayout`.
+    unfrozen: tuple[str, ...] = ()  # This repeats its last `AddParameters`, which may be lost.
     adapters: tuple[str, ...] = ()  # These tensors belong to an adapter, such as LoRA.
     constants_digest: str  # This is a hash of the frozen parameters and persistent buffers.
     digest_alias: str = ""  # A run may know the same tensors by this hash, if it is not empty.
@@ -130,6 +133,18 @@ class SendFileKeys(Message):
     """Asks a learner to repeat its ``Hello`` with ``other_files``, because the run knows files by other keys."""
 
     versions: tuple[int, ...]  # See `FileList.version`.
+
+
+class AddParameters(Message):
+    """Asks the run to train parameters that were frozen. It precedes every update with a step that has changed them."""
+
+    names: tuple[str, ...]
+
+
+class ExtendLayout(Message):
+    """Asks a learner to repeat its ``Hello`` once its fragments have all of the run's additions."""
+
+    additions: Additions
 
 
 class Refused(Message):

@@ -60,7 +60,8 @@ class StartingPoints:
         if self._directory is None or fragment_index in self._checked_fragments:
             return
         self._checked_fragments.add(fragment_index)
-        if is_initial or self.reference(fragment_index) is None:
+        reference = None if is_initial else self.reference(fragment_index)
+        if reference is None or len(reference) != len(value):  # The layout may have changed.
             write_copy(self._folder(fragment_index) / _REFERENCE, value, outer_step=str(outer_step))
 
     def reference(self, fragment_index: int) -> Tensor | None:

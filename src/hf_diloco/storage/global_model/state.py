@@ -313,7 +313,7 @@ class GlobalState:
         """Publish a version that lagging learners can download exactly. Without ``initial``, it is unchanged."""
         published = self.published[fragment_index]
         value = self.values[fragment_index].copy_(published)
-        if initial is not None:
+        if initial is not None and len(initial) == len(value):
             round_to_grid_(value, initial)
         difference = encode(value, "fp32", minus=published)
         published.add_(difference.view(torch.float32))
@@ -363,7 +363,7 @@ class GlobalState:
             return self.fill(shared)
         if is_final:
             initial = self.starting_points.reference(index)
-            if held is None or initial is None or message.base is None:
+            if held is None or initial is None or len(initial) != len(held) or message.base is None:
                 return self.fill(shared)
             message = replace(message, wire_format=EXACT_FORMAT, digest=self.digests[index])
             return message, encode_exactly(published, held, initial)
@@ -380,7 +380,9 @@ class GlobalState:
         if version is None:
             return self.starting_points.find(fragment_index, request.digest)
         copy = self.copies.load(fragment_index, request.learner_id, version)
-        return None if copy is None else StartingPoint(copy, version.outer_step)
+        if copy is None or len(copy) != len(self.published[fragment_index]):  # The layout may have changed.
+            return None
+        return StartingPoint(copy, version.outer_step)
 
     def release_optimizer(self) -> None:
         """Free the outer optimizer state. Merging and checkpointing are no longer possible afterwards."""

@@ -90,4 +90,5 @@ def longer_spec(saved: SavedRun, hello: Hello, config: SyncerConfig, final: Stat
 def with_length_of(run_spec: RunSpec, later: RunSpec) -> RunSpec:
     """Return a run's description with the length of a later description of the same run."""
     config = replace(run_spec.config, total_steps=later.config.total_steps, total_tokens=later.config.total_tokens)
+    later = later.with_layout_of(run_spec)
     return replace(later, config=config, training_key=run_spec.training_key, recipe=run_spec.recipe)

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from hf_diloco import timebase as time
+from hf_diloco.core.fragment_values import fragment_values
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.packing import pack_tensors
 from hf_diloco.errors import DiLoCoError
@@ -209,6 +210,4 @@ class BestUpload:
         tensors = self._files.tensors()
         if request.fragment_index is None:
             return pack_tensors({name: value for name, value in tensors.items() if name not in self._layout.shapes})
-        slices = self._layout.fragments[request.fragment_index].slices
-        parts = [tensors[one.name].flatten().narrow(0, one.first_value, one.num_parameters) for one in slices]
-        return torch.cat(parts).view(torch.uint8)
+        return fragment_values(self._layout.fragments[request.fragment_index], tensors).view(torch.uint8)

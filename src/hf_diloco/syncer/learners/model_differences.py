@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import get_args
 
-from hf_diloco.core.fragments import first_difference
+from hf_diloco.core.fragments import Shape, added_names, first_difference
 from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.traits import CHECKPOINT_TRAIT, WEIGHTS_TRAIT, Trait, TraitKind
 from hf_diloco.storage.base_model.digests import DIGEST_PREFIX
@@ -52,7 +52,12 @@ def weight_differences(
     ``is_pretrained`` means that the run has its first weights, and that they were trained.
     """
     who = f"learner {run_spec.learner_id} (first in this run)"
-    if difference := first_difference(dict(run_spec.hello.shapes), dict(hello.shapes)):
+    own = dict(hello.shapes)
+    # A learner that lacks some of the run's additions is told of them, and the run may follow one that has more.
+    lacking = added_names(run_spec.hello.additions) - own.keys()
+    extra = _unfrozen_earlier(run_spec, hello)
+    shared = {name: shape for name, shape in run_spec.hello.shapes if name not in lacking}
+    if difference := first_difference(shared | extra, own):
         text = f"Its model has a different layout from that of {who}: {difference}. Load the same model everywhere."
         yield Difference("layout", text)
     elif difference := _base_difference(run_spec, hello):
@@ -65,6 +70,14 @@ def weight_differences(
         )
     elif not (hello.resumed_at or hello.held or hello.adapters):  # The base of an adapter is frozen.
         yield from _other_checkpoint(run_spec, hello, exported, is_pretrained=is_pretrained)
+
+
+def _unfrozen_earlier(run_spec: RunSpec, hello: Hello) -> dict[str, Shape]:
+    """Return the run's frozen parameters that a learner trains, if its script may have unfrozen them in time."""
+    first = run_spec.hello
+    # A script that resumes may unfreeze before its first step. An adapter's file has no room for further tensors.
+    names = dict(hello.shapes) if hello.resumed_at and not first.adapters else added_names(hello.additions)
+    return {tensor.name: tensor.shape for tensor in first.frozen or () if tensor.name in names and not tensor.digest}
 
 
 def _other_checkpoint(
@@ -142,7 +155,9 @@ def _base_difference(run_spec: RunSpec, hello: Hello) -> str | None:
     if checks_itself or first.constants_digest in digests:
         return None
     if first.frozen is not None and hello.frozen is not None:
-        return frozen_difference(hello.frozen, first.frozen)
+        trained = dict(hello.shapes)
+        own, shared = ([one for one in frozen if one.name not in trained] for frozen in (hello.frozen, first.frozen))
+        return frozen_difference(own, shared)
     return (
         f"their digest is {hello.constants_digest[-12:]} instead of {first.constants_digest[-12:]}, and this run knows "
         "them only by that digest, which another dtype can change"

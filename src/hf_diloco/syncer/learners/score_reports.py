@@ -8,6 +8,7 @@ from pathlib import Path
 from msgspec import structs
 
 from hf_diloco import timebase as time
+from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.messages.script_results import RECONNECT_SECONDS
@@ -42,7 +43,16 @@ class ScoreReports:
     until its scripts have said that they evaluate nothing further. While it is open, no model replaces the final one.
     """
 
-    def __init__(self, catalog: Catalog, rounds: RoundsView, tape: Tape, links: SyncerLinks, run_dir: Path) -> None:
+    def __init__(
+        self,
+        catalog: Catalog,
+        layout: FragmentLayout,
+        rounds: RoundsView,
+        tape: Tape,
+        links: SyncerLinks,
+        run_dir: Path,
+    ) -> None:
+        self._layout = layout
         self._catalog = catalog
         self._rounds = rounds
         self._tape = tape
@@ -110,7 +120,7 @@ class ScoreReports:
             self.poll()  # The learner takes the answer to mean that it has heard of the best model.
         elif isinstance(message, ms.NeedBestPart) and not message.digest.startswith(UPLOADED):
             if self.has_stayed(learner_id):
-                self._links.send([learner_id], ms.BestPart(), read_part(self._catalog, message))
+                self._links.send([learner_id], ms.BestPart(), read_part(self._catalog, self._layout, message))
         elif learner_id in self._deadlines or (isinstance(message, ms.Goodbye) and message.will_evaluate):
             if isinstance(message, ms.Goodbye) and message.may_skip_evaluation:
                 self._uncertain.add(learner_id)

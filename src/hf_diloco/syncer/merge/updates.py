@@ -135,7 +135,9 @@ class Updates:
             raise MessageError(f"an update cannot have a rate factor of {message.rate_factor}")
         if not 0 < message.min_rate <= message.max_rate:
             raise MessageError(f"an update cannot have rates from {message.min_rate} to {message.max_rate}")
-        if not message.steps:
+        # The protocol rejects an answer to an earlier syncer as late, whose layout may have been smaller.
+        is_for_earlier = message.round.incarnation < self._state.versions[0].incarnation
+        if not message.steps or (arrived.problem and is_for_earlier):
             return message, None
         loss = self._ledger.account(arrived.learner_id).loss
         verdict = self.detector.classify(

@@ -158,6 +158,9 @@ class Recording:
                 self.ends = f"the run's length was changed (line {number})"
                 self.is_complete = False
                 break
+            if isinstance(event, events.LayoutExtended):
+                self.ends = f"a script unfroze parameters (line {number})"
+                break
             if isinstance(event, events.Join) and event.continues_checkpoint:
                 self.ends = f"learner {event.learner_id} brought unmerged steps from a checkpoint (line {number})"
                 break

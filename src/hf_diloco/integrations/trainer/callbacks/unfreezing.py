@@ -15,11 +15,11 @@ logger = logging.getLogger(__name__)
 
 
 class Unfreezing:
-    """Follows ``requires_grad`` of the run's parameters during one ``train()`` call."""
+    """Follows ``requires_grad`` of the model's parameters during one ``train()`` call."""
 
     def __init__(self, member: Membership) -> None:
         self._member = member
-        self._parameters = member.parameters.trainable
+        self._parameters = member.parameters.named
         self._unfrozen = set(member.learner.unfrozen_names)
         self._frozen: set[str] | None = None  # after the previous step
         self._has_frozen_again = False
