@@ -23,7 +23,8 @@ class WorkRecord(msgspec.Struct, frozen=True):
     @classmethod
     def create(cls, work: SavedWork, data: SavedRecords | None, parameters: ModelParameters | None) -> WorkRecord:
         """Describe a checkpoint that is saved now. Omit ``parameters`` if the model does not hold the local ones."""
-        if parameters is None or not work.fragments:
+        # A new process takes the run's values of the parameters that the run has yet to add, and so loses their steps.
+        if parameters is None or not work.fragments or parameters.unfrozen_names:
             return cls(work._replace(fragments=()))
         num_records = data.first_record + len(data.records) if data else 0
         return cls(work._replace(num_data_records=num_records), _checksum(parameters), data)
@@ -53,4 +54,4 @@ class WorkRecord(msgspec.Struct, frozen=True):
 
 
 def _checksum(parameters: ModelParameters) -> int:
-    return sum(map(checksum, parameters.trainable.values())) % 2**62
+    return sum(map(checksum, parameters.initially_trainable)) % 2**62

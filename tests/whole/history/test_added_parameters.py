@@ -1,5 +1,7 @@
 """Tests that a run adds the parameters that its scripts unfreeze to its layout, and keeps them through its faults."""
 
+from contextlib import nullcontext
+
 import pytest
 import torch
 from in_process_world import make_model, parameters
@@ -9,7 +11,7 @@ from stored_world import StoredWorld
 from support.children import wait_until
 from torch import nn
 
-from hf_diloco.errors import LearnerRefusedError
+from hf_diloco.errors import DiLoCoWarning, LearnerRefusedError
 from hf_diloco.protocol.messages import NeedBestPart
 from hf_diloco.storage.global_model.published import PublishedTensors
 from hf_diloco.storage.saved_run import latest_run
@@ -26,10 +28,11 @@ BODY = ["0.bias", "0.weight"]
 class Script:
     """A model whose first layer is frozen, and an optimizer that holds all parameters. The test takes its steps."""
 
-    def __init__(self, world, learner_id=0, *, is_frozen=True, **options):
+    def __init__(self, world, learner_id=0, *, is_frozen=True, state=None, **options):
         self.model = make_model()
         self.model.mark = nn.Parameter(torch.zeros(4), requires_grad=not is_frozen)
         self.model[0].requires_grad_(not is_frozen)
+        self.model.load_state_dict(state or {}, strict=False)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.02)
         self.generator = torch.Generator().manual_seed(learner_id)
         self.num_steps = 0
@@ -205,6 +208,30 @@ def test_only_a_resumed_script_may_begin_with_more_trainable_parameters(start):
     resumed = Script(world, 2, is_frozen=False, resumed_at=1)
     resumed.step(mark=2)
     assert finish(first, resumed)["mark"][2] > 0
+
+
+@pytest.mark.parametrize("is_added", [True, False])
+def test_unmerged_steps_of_a_checkpoint_are_merged_whole_or_not_at_all(start, is_added):
+    world = start(wire_format="fp32")
+    script = Script(world)
+    if is_added:
+        script.model.requires_grad_(True)
+    train_through_merges(script, incarnation=1 + is_added)
+    world.kill_syncer()
+    wait_until(lambda: not script.learner._exchange.state.link.is_up, "the learner to notice")
+    script.model.requires_grad_(True)
+    for _ in range(40):
+        script.step(mark=0)
+    record = script.learner.work_record()
+    script.learner.close()
+
+    world.resume()
+    with nullcontext() if is_added else pytest.warns(DiLoCoWarning, match="They are lost"):
+        restarted = Script(world, state=script.model.state_dict(), work_record=record)
+    assert restarted.learner.finish()
+    world.join()
+    assert restarted.model.mark[0].item() == pytest.approx(40 * 0.02 * is_added)
+    assert (world.accounts()[0]["tokens_lost"] == 0) == is_added
 
 
 def test_model_from_before_an_addition_is_served_in_the_present_layout(start):

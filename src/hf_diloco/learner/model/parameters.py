@@ -93,6 +93,7 @@ class ModelParameters:
         self._frozen = {name: of for name, of in stored.items() if not of.tensor.requires_grad}
         self._unfrozen: dict[str, tuple[Stored, Tensor | None]] = {}  # Only rank 0 has the first values.
         self.trainable: dict[str, Tensor] = {name: of.tensor for name, of in self._trainable.items()}
+        self.initially_trainable = tuple(self.trainable.values())  # A new process of the script begins with these too.
         self._owners = [
             (f"{_canonical(prefix)}.{name}".lstrip("."), module, name)
             for prefix, module in self.model.named_modules()
