@@ -127,7 +127,7 @@ def test_guard_tells_the_learner_when_it_is_killed(monkeypatch, flags, expected)
     monkeypatch.setenv("HF_DILOCO_SHUTDOWN_SECONDS", "600")
     monkeypatch.setattr("os.posix_spawn", spawn := Mock(return_value=0))
     monkeypatch.setattr("os.set_inheritable", Mock())
-    monkeypatch.setattr(guard.Guard, "run", lambda self: self._spawn("events"))
+    monkeypatch.setattr(guard.Guard, "run", lambda self: self._spawn())
     CliRunner().invoke(make_app("guard"), f"guard {flags} true", catch_exceptions=False)
     assert spawn.call_args.args[2]["HF_DILOCO_SHUTDOWN_SECONDS"] == expected
 

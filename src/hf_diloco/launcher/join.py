@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.core.masking import known_secrets
 from hf_diloco.errors import AuthenticationError, ConfigError, DiLoCoError, UndeliveredWorkError
 from hf_diloco.launcher.commands import Launcher, describe_devices, shared_environment, training_command
+from hf_diloco.launcher.failure_report import send_failure
 from hf_diloco.launcher.job.fetching import fetch_job
 from hf_diloco.launcher.learner import as_variables, attach_variable, start_learner
 from hf_diloco.launcher.outcome import local_save_warning
@@ -29,7 +29,6 @@ from hf_diloco.storage.status_file import Status, as_status
 from hf_diloco.syncer.monitoring.formatting import num_skipped, word
 from hf_diloco.syncer.remote.client import RemoteRun
 from hf_diloco.syncer.remote.failures import LearnerFailure
-from hf_diloco.syncer.remote.requests import AddFailure
 
 _STATUS_EVERY_SECONDS = 2.0
 
@@ -195,15 +194,12 @@ class JoinedLearner:
     def _note_failure(self, summary: str, lines: Sequence[str]) -> None:
         """Keep a failure for another thread to send, because a restart must not wait for the network."""
         assert self._learner_id is not None
-        secrets = {*known_secrets(self._script, os.environ), self._token.secret}
-        self._failure = LearnerFailure(self._learner_id, summary, tuple(lines), self._status.step).cleaned(secrets)
+        self._failure = LearnerFailure(self._learner_id, summary, tuple(lines))
 
     def _send_failure(self) -> None:
         failure = self._failure
-        if failure is not None and failure is not self._sent_failure:
-            with contextlib.suppress(DiLoCoError):  # The next call tries again.
-                RemoteRun(self._connection).ask(AddFailure(failure))
-                self._sent_failure = failure
+        if failure and failure is not self._sent_failure and send_failure(self._connection, self._script, failure):
+            self._sent_failure = failure  # Otherwise the next call tries again.
 
     def _supervise(self, log: Path, reporter: Reporter, echo: Callable[[bytes], object]) -> JoinOutcome:
         reporter.message(f"Joining as learner {self._learner_id}: {describe_devices([self._launcher])}. Log: {log}")

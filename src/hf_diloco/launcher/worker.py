@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Protocol
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.processes.causes import Cause, Relevance, is_on_full_disk, signal_cause
+from hf_diloco.launcher.failure_report import summarize
+from hf_diloco.processes.causes import Cause, Relevance, is_on_full_disk
 from hf_diloco.processes.child import NODE_LOST, meaning
 from hf_diloco.processes.learner_processes import KILLED
 from hf_diloco.processes.lifecycle import Failure
@@ -180,12 +181,8 @@ class Worker:
 
     def explain_failure(self) -> list[str]:
         """Return what is known about the cause of the last failure, in at most two lines."""
-        if self.process.failure().has_hung:
-            summary = "It hung."
-        elif self.process.poll() == KILLED and not self.was_stopped:
-            summary = signal_cause("It", signal.SIGKILL).summary
-        else:
-            summary = self.process.cause().summary
+        was_killed = self.process.poll() == KILLED and not self.was_stopped
+        summary = summarize(self.process.failure(), self.process.cause(), was_killed=was_killed)
         lines = [summary] if summary else []
         if is_on_full_disk(self.process.log):
             lines.append(f"No space is left on the disk of {self.process.log}, so that log is incomplete.")

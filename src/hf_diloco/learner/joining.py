@@ -24,6 +24,7 @@ from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.address_file import published_address
 from hf_diloco.links.port.token import with_fingerprint
 from hf_diloco.links.sharded import ShardedLink
+from hf_diloco.processes import lifecycle
 from hf_diloco.processes.terminal import show
 from hf_diloco.protocol import messages as ms
 
@@ -308,6 +309,7 @@ def rpc_link(plugin: DiLoCoPlugin, incarnation: str) -> LearnerLink:
     assert plugin.learner_id is not None
     token = plugin.read_token()
     learner_id = plugin.learner_id
+    lifecycle.report_connection(syncer=plugin.syncer, learner_id=learner_id, token=token, token_file=None)
     link = partial(NetworkLearnerLink, learner_id=learner_id, incarnation=incarnation, transport=plugin.transport)
     coordinator = link(*plugin.address, token, locate=published_address)
 

@@ -23,7 +23,7 @@ from typing import Any
 
 from hf_diloco.processes import lifecycle, tree
 from hf_diloco.processes.activity import StallTimer, usage_of
-from hf_diloco.processes.learner_processes import LearnerProcesses
+from hf_diloco.processes.learner_processes import TERMINATED, LearnerProcesses
 from hf_diloco.processes.memory_file import create_memory_file
 from hf_diloco.processes.watchdog import Watchdog
 
@@ -74,6 +74,9 @@ class Guard:
             ``hf-diloco guard``), the command runs in its own process group, so that Ctrl-C only reaches the guard.
         stopped_exit_code: If nonzero, the exit code to return after a requested stop in which no trainer was killed.
         waits_for_work: Whether the grace period counts only the time in which the command makes no progress.
+
+    Attributes:
+        events: The path of the lifecycle file.
     """
 
     def __init__(
@@ -85,6 +88,7 @@ class Guard:
         stopped_exit_code: int = 0,
         waits_for_work: bool = False,
     ) -> None:
+        self.events = _open_lifecycle_file()
         self._command = command
         self._grace_seconds = grace_seconds
         self._is_managed = self._watches_input = on_leash
@@ -102,10 +106,9 @@ class Guard:
         for number in stop_signals():
             signal.signal(number, self._on_signal)
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-        events = _open_lifecycle_file()
-        processes = LearnerProcesses(self._spawn(events), self._command, events, is_managed=self._is_managed)
+        processes = LearnerProcesses(self._spawn(), self._command, self.events, is_managed=self._is_managed)
         wakeup = _wake_on_signals()
-        watchdog = Watchdog(events)
+        watchdog = Watchdog(self.events)
         while processes.reap():
             if self._state is State.RUNNING and watchdog.finds_hang(time.monotonic()):
                 self._on_hang(watchdog)
@@ -114,6 +117,10 @@ class Guard:
         if self._log:
             self._log.join(_LOG_SECONDS)
         return processes.result(self._stopped_exit_code if self._is_stop_requested else 0)
+
+    def is_failure(self, code: int) -> bool:
+        """Return whether the result of `run` means neither success nor a stop that was requested."""
+        return code != 0 and not (self._is_stop_requested and code in (self._stopped_exit_code, TERMINATED))
 
     def _on_hang(self, watchdog: Watchdog) -> None:
         # The log may be on the file system that the learner is stuck on.
@@ -143,7 +150,7 @@ class Guard:
             self._state = State.KILLING
             tree.send(signal.SIGKILL, tree.descendants())
 
-    def _spawn(self, events: str) -> int:
+    def _spawn(self) -> int:
         for name in os.listdir("/proc/self/fd"):
             if int(name) > 2 and Path("/proc/self/fd", name).exists():
                 os.set_inheritable(int(name), False)
@@ -153,7 +160,7 @@ class Guard:
         # Slurm signals every process of a job. torchrun then kills its ranks after its timeout, by default 30 s.
         environment = {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": grace, **os.environ}
         environment[SHUTDOWN_VARIABLE] = grace  # with an inherited value, the learner could plan past its SIGKILL
-        environment[lifecycle.VARIABLE] = events
+        environment[lifecycle.VARIABLE] = self.events
         if not self._is_managed:
             return os.posix_spawn(program, self._command, environment, file_actions=[no_input], setpgroup=0)
         if STANDBY in self._command:

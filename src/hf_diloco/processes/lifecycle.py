@@ -17,7 +17,7 @@ import sys
 import traceback
 from collections.abc import Iterable
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from hf_diloco import systems
 from hf_diloco.errors import DiLoCoError
@@ -58,6 +58,7 @@ class EventKind(enum.IntEnum):
     SUSPENDED = 12  # the learner exits before the end of training, because of `hf-diloco stop`
     INCOMPLETE = 13  # the run's model lacks a result of the script; gives the exit code to use if the script succeeds
     RUN_FINISHED = 14  # the learner has received the final model, so the syncer no longer waits for it
+    CONNECTING = 15  # gives the settings with which the learner reaches its syncer
 
 
 FAILURES = (EventKind.FAILED, EventKind.DISRUPTED, EventKind.LOST_RANK)
@@ -144,6 +145,11 @@ def stack_signal() -> int:
     return signal.SIGRTMIN + 7
 
 
+def report_connection(**settings: object) -> None:
+    """Tell a guard where to send the learner's failure. The arguments are those of `DiLoCoPlugin`."""
+    report(EventKind.CONNECTING, json.dumps(settings))
+
+
 def report_exit_code(code: int) -> None:
     """Make the guard exit with `code` if the command fails, whatever the launchers in between return."""
     report(EventKind.EXIT_CODE, str(code))
@@ -206,6 +212,12 @@ def exit_code(events: Iterable[Event]) -> int | None:
 def exit_code_of_success(events: Iterable[Event]) -> int:
     """Return the exit code that was passed to `report_incomplete`, or 0."""
     return next((int(event.detail) for event in events if event.kind is EventKind.INCOMPLETE), 0)
+
+
+def last_connection(events: Iterable[Event]) -> dict[str, Any]:
+    """Return the settings that were last passed to `report_connection`, if any."""
+    reported = [json.loads(event.detail) for event in events if event.kind is EventKind.CONNECTING]
+    return dict(reported[-1]) if reported else {}
 
 
 def local_saves(events: Iterable[Event]) -> list[str]:

@@ -1,6 +1,9 @@
 """Tests that the cause of a learner's failure reaches the status and the report, as limited text without secrets."""
 
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -17,16 +20,51 @@ FAILING = """
 import os, sys
 print("the last words", os.environ["MY_API_KEY"], sys.argv[-1], open(os.environ["HF_DILOCO_TOKEN_FILE"]).read())
 """
+ENDINGS = [
+    ("raise MemoryError('no room for ' + sys.argv[-1])", "MemoryError: no room for ***"),
+    ("os.kill(os.getpid(), 9)", "killed by SIGKILL"),
+    ("os._exit(3)", "exit code 3"),
+]
+CONNECTING = """
+from hf_diloco.processes import lifecycle
+lifecycle.report(lifecycle.EventKind.STARTED)
+lifecycle.report_connection(syncer=sys.argv[1], learner_id=5)
+"""
 
 
-@pytest.mark.parametrize(
-    ("ending", "summary"),
-    [
-        ("raise MemoryError('no room for ' + sys.argv[-1])", "MemoryError: no room for ***"),
-        ("os.kill(os.getpid(), 9)", "killed by SIGKILL"),
-        ("os._exit(3)", "exit code 3"),
-    ],
-)
+def run_guarded(port, script, stderr, **variables):
+    Path("train.py").write_text(script)
+    command = [sys.executable, "-u", "train.py", port.address, "--db_password", "from-argument"]
+    variables |= {"MY_API_KEY": "from-environment", "HF_DILOCO_TOKEN_FILE": str(port.directory.token)}
+    guard = [sys.executable, "-m", "hf_diloco.cli.main", "guard"]
+    return subprocess.run([*guard, *command], env=os.environ | variables, stdout=stderr, stderr=stderr).returncode
+
+
+@pytest.mark.parametrize(("ending", "summary"), ENDINGS)
+def test_guard_sends_the_cause_without_secrets(port, ending, summary):
+    with open("log", "w") as log:
+        assert run_guarded(port, FAILING + CONNECTING + ending, log) != 0
+    (failure,) = read_failures(port.directory.path)
+    assert failure.headline.startswith("Learner 5 failed at step 7: ")
+    assert summary in failure.summary
+    assert ("Traceback" if "raise" in ending else "the last words *** *** ***") in failure.lines[0]
+    stored = (port.directory.path / "failures.json").read_text()
+    assert not any(secret in stored for secret in ("from-", port.directory.token.read_text()[:64]))
+
+
+def test_guard_without_a_log_sends_the_traceback(port):
+    assert run_guarded(port, FAILING + CONNECTING + "1 / 0", subprocess.PIPE) == 1
+    assert read_failures(port.directory.path)[0].lines[-1] == "ZeroDivisionError: division by zero"
+
+
+@pytest.mark.parametrize(("code", "learner_id", "reported"), [(3, "4", [4]), (0, "4", []), (3, "", [])])
+def test_guard_takes_a_learner_that_has_not_connected_from_the_environment(port, code, learner_id, reported):
+    variables = {"HF_DILOCO_SYNCER": port.address, "HF_DILOCO_LEARNER_ID": learner_id}
+    assert run_guarded(port, f"exit({code})", subprocess.PIPE, **variables) == code
+    assert [failure.learner_id for failure in read_failures(port.directory.path)] == reported
+
+
+@pytest.mark.parametrize(("ending", "summary"), ENDINGS)
 def test_join_sends_the_cause_without_secrets(hf_diloco, port, monkeypatch, ending, summary):
     monkeypatch.setenv("MY_API_KEY", "from-environment")
     Path("train.py").write_text(FAILING + ending)

@@ -1,15 +1,22 @@
 """Implements the ``hf-diloco guard`` command."""
 
+import contextlib
 import os
 import shutil
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from hf_diloco.errors import ConfigError
+from hf_diloco.processes import lifecycle
 from hf_diloco.processes.accelerate_launch import substitute
 from hf_diloco.processes.guard import SHUTDOWN_VARIABLE, Guard
+from hf_diloco.processes.learner_processes import KILLED
+from hf_diloco.processes.output import LogTail, size_of
 from hf_diloco.processes.target import HASH_SEED
+
+_ERROR_OUTPUT = Path("/proc/self/fd/2")  # The command shares it.
 
 
 def guard(
@@ -53,4 +60,29 @@ def guard(
         raise ConfigError(f"there is no program {command[0]!r} on PATH. Check the name, or give its full path.")
     command = substitute(command)
     os.environ.update(HASH_SEED | os.environ)
-    raise typer.Exit(Guard(command, grace_seconds, on_leash=False, stopped_exit_code=stopped_exit_code).run())
+    log_offset = size_of(_ERROR_OUTPUT)
+    supervisor = Guard(command, grace_seconds, on_leash=False, stopped_exit_code=stopped_exit_code)
+    code = supervisor.run()
+    if supervisor.is_failure(code):
+        with contextlib.suppress(ConfigError):  # The script has reported its invalid settings.
+            _report_failure(command, code, lifecycle.read(supervisor.events), log_offset)
+    raise typer.Exit(code)
+
+
+def _report_failure(command: list[str], code: int, events: list[lifecycle.Event], log_offset: int) -> None:
+    """Tell the syncer of a failure, if the learner has connected or the environment says who it is."""
+    from hf_diloco.config import DiLoCoPlugin
+    from hf_diloco.launcher.failure_report import send_failure, summarize
+    from hf_diloco.processes.child import meaning
+    from hf_diloco.syncer.remote.failures import LearnerFailure
+
+    settings = lifecycle.last_connection(events)
+    if not (settings or os.environ.get("HF_DILOCO_LEARNER_ID")):
+        return
+    connection = DiLoCoPlugin(**settings)
+    if connection.syncer and connection.learner_id is not None:
+        cause = lifecycle.find_cause(events)
+        summary = summarize(lifecycle.find_failure(events), cause, was_killed=code == KILLED) or meaning(code)
+        has_log = _ERROR_OUTPUT.is_file()  # A terminal or a pipe cannot be read back.
+        lines = LogTail.read(_ERROR_OUTPUT, log_offset).lines if has_log else cause.traceback.splitlines()
+        send_failure(connection, command, LearnerFailure(connection.learner_id, summary, tuple(lines)))

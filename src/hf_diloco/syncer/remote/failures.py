@@ -30,7 +30,7 @@ class LearnerFailure(msgspec.Struct, frozen=True):
         learner_id: The learner.
         summary: Its exception or signal.
         lines: The last lines of its log.
-        step: The step of the run at that time.
+        step: The step at which the run heard of it.
     """
 
     learner_id: int

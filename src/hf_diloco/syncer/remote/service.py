@@ -85,7 +85,8 @@ class RemoteService:
                 self._offers.release(request.ticket)
                 _send(sock, Reply())
             case requests.AddFailure():
-                record_failure(self._directory.path, request.failure)
+                step = self._directory.load_status().step
+                record_failure(self._directory.path, msgspec.structs.replace(request.failure, step=step))
                 _send(sock, Reply())
             case requests.ListFailures():
                 _send(sock, Reply(failures=read_failures(self._directory.path)))
