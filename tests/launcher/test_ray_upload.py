@@ -8,7 +8,7 @@ import pytest
 from pathspec import GitIgnoreSpec
 
 from hf_diloco.errors import ConfigError
-from hf_diloco.launcher.ray.upload import runtime_environment
+from hf_diloco.launcher.private_files import private_patterns
 from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast
@@ -23,7 +23,7 @@ def make_run(path, *, tls=True, has_tape=True):
 
 
 def uploaded(root, run_dir):
-    excludes = GitIgnoreSpec.from_lines(runtime_environment(root, run_dir)["excludes"])
+    excludes = GitIgnoreSpec.from_lines(private_patterns(root, run_dir))
     walk = os.walk(root, followlinks=True)
     names = [os.path.relpath(os.path.join(parent, name), root) for parent, _, files in walk for name in files]
     return {name for name in names if not excludes.match_file(name)}
@@ -61,9 +61,9 @@ def test_credentials_of_other_tools_are_not_uploaded(tmp_path):
 
 def test_symlink_cycle_is_excluded(tmp_path):
     (tmp_path / "loop").symlink_to(tmp_path)
-    assert "/loop" in runtime_environment(tmp_path, tmp_path / "run")["excludes"]
+    assert "/loop" in private_patterns(tmp_path, tmp_path / "run")
 
 
 def test_run_dir_must_not_be_the_working_directory(tmp_path):
     with pytest.raises(ConfigError, match="Use a subdirectory"):
-        runtime_environment(tmp_path, tmp_path)
+        private_patterns(tmp_path, tmp_path)

@@ -1,19 +1,18 @@
 """What a run stores of its first learner. The ``Hello`` message itself is never stored, so it can change freely."""
 
-import math
 from dataclasses import dataclass, field, fields
 
 from hf_diloco.core.fragments import Additions
 from hf_diloco.core.scalars import plain
 from hf_diloco.protocol.data_records import DataSpec
-from hf_diloco.protocol.messages import Hello
+from hf_diloco.protocol.messages import DescribesLearner, Hello
 from hf_diloco.protocol.recipe_batch import RecipePosition
 from hf_diloco.protocol.schedule import StepSpec, TrainingSpec
 from hf_diloco.protocol.traits import FrozenTensor, Trait, WeightsOrigin
 
 
 @dataclass(frozen=True, kw_only=True)
-class StoredHello:
+class StoredHello(DescribesLearner):
     """The fields of ``Hello`` that describe the run. To store another one, repeat it here with a default."""
 
     incarnation: str
@@ -41,22 +40,3 @@ class StoredHello:
     def of(cls, hello: Hello) -> StoredHello:
         """Copy the stored fields from a message."""
         return cls(**{item.name: plain(getattr(hello, item.name)) for item in fields(cls)})
-
-    @property
-    def num_parameters(self) -> int:
-        """See ``Hello.num_parameters``."""
-        return max(self.stands_for, self._num_own_parameters)
-
-    @property
-    def size_factor(self) -> float:
-        """See ``Hello.size_factor``."""
-        return max(self.stands_for / max(self._num_own_parameters, 1), 1.0)
-
-    @property
-    def _num_own_parameters(self) -> int:
-        return sum(math.prod(shape) for _, shape in self.shapes)
-
-    @property
-    def recipe_step(self) -> float:
-        """The step of the recipe at which the run began."""
-        return self.resumed_at if self.recipe_position is None else self.recipe_position.step

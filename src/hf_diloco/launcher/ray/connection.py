@@ -13,8 +13,8 @@ import ray
 
 from hf_diloco.config import split_address
 from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.private_files import private_patterns
 from hf_diloco.launcher.ray.options import RayOptions
-from hf_diloco.launcher.ray.upload import runtime_environment
 
 _CONNECT_SECONDS = 10.0
 _REMEDY = "Run this command on a node of a running cluster (`ray start --head`), and check --ray-address."
@@ -53,7 +53,9 @@ def _connect(backend: RayOptions, run_dir: Path) -> None:
     try:
         if address != "auto":  # Ray itself would retry for minutes
             socket.create_connection(split_address(address, name="--ray-address"), _CONNECT_SECONDS).close()
-        runtime_env = runtime_environment(Path.cwd(), run_dir) if backend.upload else None
+        runtime_env = None
+        if backend.upload:
+            runtime_env = {"working_dir": str(Path.cwd()), "excludes": private_patterns(Path.cwd(), run_dir)}
         ray.init(address, runtime_env=runtime_env, log_to_driver=False, logging_level=logging.WARNING)
     except ConfigError:
         raise

@@ -16,7 +16,35 @@ from hf_diloco.protocol.schedule import Schedule, StepSpec, TrainingSpec
 from hf_diloco.protocol.traits import FrozenTensor, Trait, WeightsOrigin
 
 
-class Hello(Message):
+class DescribesLearner:
+    """What follows from the fields that a ``Hello`` shares with its stored copy."""
+
+    shapes: tuple[tuple[str, tuple[int, ...]], ...]
+    stands_for: int
+    resumed_at: int
+    recipe_position: RecipePosition | None
+
+    @property
+    def num_parameters(self) -> int:
+        """The number of trainable parameters from which the protocol derives its limits."""
+        return max(self.stands_for, self._num_own_parameters)
+
+    @property
+    def size_factor(self) -> float:
+        """The number of parameters that each of the model's own stands for, which is 1 in a real run."""
+        return max(self.stands_for / max(self._num_own_parameters, 1), 1.0)
+
+    @property
+    def _num_own_parameters(self) -> int:
+        return sum(math.prod(shape) for _, shape in self.shapes)
+
+    @property
+    def recipe_step(self) -> float:
+        """The recipe's step in its checkpoint. The steps of training without a recipe count as those of the recipe."""
+        return self.resumed_at if self.recipe_position is None else self.recipe_position.step
+
+
+class Hello(Message, DescribesLearner):
     """The learner's first message on every connection."""
 
     incarnation: str  # This identifies the learner process and its run, and stays the same after reconnecting.
@@ -60,25 +88,6 @@ class Hello(Message):
     step: StepSpec = field(default_factory=StepSpec)
     stands_for: int = 0  # In a simulation, a small model gets the limits of one with this many parameters.
     damping_obstacle: DampingObstacle | None = None  # See `Progress`.
-
-    @property
-    def num_parameters(self) -> int:
-        """The number of trainable parameters from which the protocol derives its limits."""
-        return max(self.stands_for, self._num_own_parameters)
-
-    @property
-    def size_factor(self) -> float:
-        """The number of parameters that each of the model's own stands for, which is 1 in a real run."""
-        return max(self.stands_for / max(self._num_own_parameters, 1), 1.0)
-
-    @property
-    def _num_own_parameters(self) -> int:
-        return sum(math.prod(shape) for _, shape in self.shapes)
-
-    @property
-    def recipe_step(self) -> float:
-        """The recipe's step in its checkpoint. The steps of training without a recipe count as those of the recipe."""
-        return self.resumed_at if self.recipe_position is None else self.recipe_position.step
 
     @property
     def continues_checkpoint(self) -> bool:
