@@ -108,7 +108,7 @@ REVERTS = {
     ),
     "a restored run hides its lost tokens": (
         "summary: the restored run hides",
-        Edit("syncer/status/shortfall.py", "elif _has_lost_planned_tokens(status):", "elif False:"),
+        Edit("syncer/status/completeness.py", "_TOLERATED_LOSS = 0.01", "_TOLERATED_LOSS = math.inf"),
     ),
     "a restart discards the steps of an outage": (
         "saved steps:",

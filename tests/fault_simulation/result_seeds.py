@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 
 from fault_simulation import faults
+from fault_simulation.checks.completeness import check_completeness
 from fault_simulation.checks.marks import expect, marked, read_model
 from fault_simulation.network import Quality, network
 from fault_simulation.problem import NUM_WEIGHTS, loss_of
@@ -25,8 +26,8 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.storage import events
 from hf_diloco.storage.saved_run import latest_run, run_at_step
 from hf_diloco.storage.tape import read_events
+from hf_diloco.syncer.status.completeness import is_incomplete
 from hf_diloco.syncer.status.scores import selected_score
-from hf_diloco.syncer.status.shortfall import is_incomplete
 
 PREFIX = "result/"
 _SCRIPTS = (SelectingScript, SiteScript, SelectingScript, DivergingScript, SelectingScript, SiteScript)
@@ -120,6 +121,7 @@ def operate(world: World, seed: str) -> None:
     if not _has_ended(run):
         scheduler.fail(f"end: the run does not end, and is still {run.status().state!r}\n{run.status()}")
         return
+    check_completeness(run)
     if selected := selected_score(run.status()):  # This holds whatever the exit code is.
         final = _cost_of(run, latest_run(run.directory).tensors())
         expect(selected.cost <= final, f"wrong model: one that scores {selected.cost} replaces the final {final}")

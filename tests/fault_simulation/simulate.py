@@ -16,6 +16,7 @@ import torch
 from fault_simulation import endings, result_seeds, seams
 from fault_simulation.checks.auxiliary import check_auxiliary
 from fault_simulation.checks.causes import check_causes
+from fault_simulation.checks.completeness import check_completeness
 from fault_simulation.checks.exports import check_exports
 from fault_simulation.checks.marks import check_run
 from fault_simulation.checks.mirrors import check_mirror
@@ -100,6 +101,7 @@ def _operate_with_faults(world: World, seed: int) -> None:
     if _wait_for_end(world):
         for run in world.runs:
             check_run(world, run)
+            check_completeness(run)
             check_best_models(run)
             check_exports(run)
             if run.directory.model.exists():

@@ -19,12 +19,13 @@ from hf_diloco.syncer.monitoring.result import (
     time_lines,
 )
 from hf_diloco.syncer.monitoring.waste import waste_warnings
-from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines, quality_warnings
+from hf_diloco.syncer.status.completeness import assess
+from hf_diloco.syncer.status.findings import payoff_lines, quality_warnings
 from hf_diloco.syncer.status.incidents import incident_lines
 from hf_diloco.syncer.status.machine_time import machine_time_line
 from hf_diloco.syncer.status.scores import last_evaluation_line
 from hf_diloco.syncer.status.shortfall import (
-    find_shortfall,
+    left_out_lines,
     left_out_remedy,
     name_learners,
     shortfall_lines,
@@ -116,8 +117,8 @@ def caveats(
     lines += [word(warning, 1000) for warning in status.setting_warnings]
     lines += waste_warnings(status)
     lines += quality_warnings(status)
-    if left_out_lines(status):
-        lines.append(left_out_remedy(status, commands))
+    if remedy := left_out_remedy(status, commands):
+        lines.append(remedy)
     if not result.finished:
         return lines
     admitted = [row for row in status.learners if not row.evicted]
@@ -132,7 +133,8 @@ def cleanup_advice(result: RunResult, status: Status, directory: RunDirectory) -
     """Say what can be deleted from a finished run, unless a remedy in its summary needs the checkpoints."""
     has_lower_loss = status.better_model or other_lowest_losses(status)
     keeps_best = has_lower_loss or any(one.model != "final" for one in status.script_results.selected)
-    needs_checkpoints = status.lasting_spike or keeps_best or left_out_lines(status) or find_shortfall(status)
+    found = assess(status)
+    needs_checkpoints = status.lasting_spike or keeps_best or found.left_out or found.shortfall
     return cleanup_lines(directory) if result.ok and directory.model.is_dir() and not needs_checkpoints else []
 
 

@@ -36,7 +36,7 @@ from hf_diloco.syncer.monitoring.learner_messages import LearnerMessages
 from hf_diloco.syncer.monitoring.notices import Notices
 from hf_diloco.syncer.monitoring.result import selection_lines
 from hf_diloco.syncer.remote.failures import LearnerFailure, record_failure
-from hf_diloco.syncer.status.shortfall import is_incomplete
+from hf_diloco.syncer.status.completeness import is_incomplete
 
 SYNCER_GRACE_SECONDS = 300.0  # without progress, while it writes and uploads a checkpoint and the model
 _REPORT_START_EVERY_SECONDS = 60.0

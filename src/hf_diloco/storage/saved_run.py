@@ -204,6 +204,11 @@ class SavedRun:
         return cls(checkpoint, RunSpec.from_dict(checkpoint.meta["terms"]), facts)
 
     @property
+    def directory(self) -> RunDirectory:
+        """The directory of the run."""
+        return RunDirectory(self.checkpoint.path.parents[1], create=False)
+
+    @property
     def digests(self) -> list[str]:
         """The digest of each fragment, which identify the model."""
         return [fragment["digest"] for fragment in self.checkpoint.meta["fragments"]]
@@ -242,7 +247,7 @@ class SavedRun:
         own = self.checkpoint.path
         path = own.parent.parent / "shards" / str(shard_index) / own.parent.name / own.name
         if not exists(path):
-            step = named_fallback(RunDirectory(own.parent.parent, create=False))
+            step = named_fallback(self.directory)
             fallback = (
                 ""
                 if step is None
@@ -356,7 +361,7 @@ class SavedRun:
     def catalog(self, history: History | None = None) -> Catalog:
         """Match the scores of this checkpoint, or those after its ``history``, with the checkpoints of its run."""
         known = history or self.facts
-        scores, stored = known.scores, stored_in(RunDirectory(self.checkpoint.path.parents[1], create=False))
+        scores, stored = known.scores, stored_in(self.directory)
         scores = with_stand_ins(scores, known.ancestry, stored, self.run_spec.config.sync_every)
         catalog = Catalog(scores, known.ancestry, stored)
         catalog.scale = self.facts.scale

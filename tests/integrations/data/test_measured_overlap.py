@@ -19,7 +19,7 @@ from hf_diloco.launcher.outcome import RunResult, caveats
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.storage.status_file import as_status
 from hf_diloco.syncer.monitoring.formatting import overlap_line
-from hf_diloco.syncer.status.shortfall import is_incomplete
+from hf_diloco.syncer.status.completeness import is_incomplete
 
 pytestmark = pytest.mark.fast
 

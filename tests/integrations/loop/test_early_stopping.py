@@ -16,7 +16,7 @@ from hf_diloco.integrations.loop import attached
 from hf_diloco.learner.leader import Leader
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.target import NOT_ATTACHABLE
-from hf_diloco.syncer.status.shortfall import is_incomplete
+from hf_diloco.syncer.status.completeness import is_incomplete
 
 __all__ = ["accelerator"]
 

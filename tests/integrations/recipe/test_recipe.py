@@ -20,7 +20,7 @@ from hf_diloco.integrations.trainer.accumulation import trainer_step
 from hf_diloco.protocol.length import RecipeSteps
 from hf_diloco.protocol.schedule import StepSpec
 from hf_diloco.protocol.syncer.progress.recipe import Recipe
-from hf_diloco.syncer.status.shortfall import is_incomplete
+from hf_diloco.syncer.status.completeness import is_incomplete
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
 

@@ -23,8 +23,8 @@ from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.damping.damper import Damper
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.syncer.learners.measure import Measure
-from hf_diloco.syncer.status.findings import unread_partitions
-from hf_diloco.syncer.status.shortfall import find_shortfall, is_incomplete, num_make_up_steps
+from hf_diloco.syncer.status.completeness import assess, is_incomplete
+from hf_diloco.syncer.status.shortfall import num_make_up_steps
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
 
@@ -75,7 +75,7 @@ def test_extension_by_epochs_trains_new_data(run, learner_id):
         part.train(trainer)
         assert reads(trainer) == dict.fromkeys(range(size), num_passes)
         assert trainer.recorder.rates[0] > 0
-        assert find_shortfall(part.directory.load_status()) is None
+        assert assess(part.directory.load_status()).shortfall is None
     assert coverage(part) == [(36, 0, 0), (40, 0, 0)]
 
 
@@ -151,7 +151,7 @@ def train_partition(run, learner_id, **length):
 )
 def test_run_is_incomplete_until_each_partition_has_had_a_reader(run, length, extended):
     first, status = train_partition(run, 0, **length)
-    assert (len(first), unread_partitions(status), is_incomplete(status)) == (12, [1], True)
+    assert (len(first), assess(status).left_out.partitions, is_incomplete(status)) == (12, [1], True)
     second, status = train_partition(run, 1, **extended)
     assert (len(first + second), is_incomplete(status)) == (24, False)
 
@@ -171,7 +171,7 @@ def test_undistributed_epochs_are_incomplete_until_a_lost_reader_returns(run):
     first.counting_trainer(0, num_steps=20).train()
     first.thread.join(DEADLINE_SECONDS)
     status = first.directory.load_status()
-    assert (unread_partitions(status), is_incomplete(status)) == ([1], True)
+    assert (assess(status).left_out.partitions, is_incomplete(status)) == ([1], True)
 
     second = run(may_extend=True, expected_learners=2, min_quorum=2)
     second.train(*(second.counting_trainer(who, num_steps=40) for who in range(2)))
@@ -213,14 +213,14 @@ def test_only_an_explicit_extension_continues_after_an_early_stop(run, length):
     stopped = learner(first, 0, table(40), **length)
     stopped.add_callback(EndsAtStep2(crashes=False))
     first.train(stopped)
-    assert find_shortfall(first.directory.load_status()).share == pytest.approx(0.8)
+    assert assess(first.directory.load_status()).shortfall.share == pytest.approx(0.8)
     assert run().syncer.has_ended
 
     again = run(may_extend=True)
     again.train(trainer := learner(again, 0, table(40), **length))
     assert len(batches(trainer)) == 8
     assert max((reads(stopped) + reads(trainer)).values()) == 1
-    assert find_shortfall(again.directory.load_status()) is None
+    assert assess(again.directory.load_status()).shortfall is None
 
 
 def test_steps_that_make_up_for_a_shortfall_do_not_enlarge_the_plan(run):
@@ -228,7 +228,7 @@ def test_steps_that_make_up_for_a_shortfall_do_not_enlarge_the_plan(run):
     first = run(**settings)
     first.train(first.counting_trainer(0, num_steps=10))
     before = first.directory.load_status()
-    assert num_make_up_steps(before, find_shortfall(before, interrupted=[1])) == 5
+    assert num_make_up_steps(before, assess(before, interrupted=[1]).shortfall) == 5
     second = run(may_extend=True, **settings)
     second.train(second.counting_trainer(0, num_steps=15))
     after = second.directory.load_status()

@@ -12,8 +12,8 @@ from hf_diloco import DiLoCoCallback
 from hf_diloco.storage.saved_run import latest_run, read_history
 from hf_diloco.storage.status_file import LearnerStatus, Status
 from hf_diloco.syncer.status.accounting import Ledger
-from hf_diloco.syncer.status.findings import left_out_lines
-from hf_diloco.syncer.status.shortfall import is_incomplete
+from hf_diloco.syncer.status.completeness import is_incomplete
+from hf_diloco.syncer.status.shortfall import left_out_lines
 
 pytestmark = pytest.mark.fast
 

@@ -15,9 +15,10 @@ from hf_diloco.data.overlap.estimate import Overlap
 from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines
 from hf_diloco.storage.catalog.scores import ScriptScore
 from hf_diloco.storage.status_file import LearnerStatus, Status, write_status
-from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines
+from hf_diloco.syncer.status.completeness import is_incomplete
+from hf_diloco.syncer.status.findings import payoff_lines
 from hf_diloco.syncer.status.run_clock import RunClock
-from hf_diloco.syncer.status.shortfall import is_incomplete
+from hf_diloco.syncer.status.shortfall import left_out_lines
 from hf_diloco.tools.report.page import page
 from hf_diloco.tools.report.timeline import Timeline
 

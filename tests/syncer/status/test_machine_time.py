@@ -8,9 +8,10 @@ from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines
 from hf_diloco.storage.resume_command import RunCommands
 from hf_diloco.storage.status_file import LearnerStatus, Status
+from hf_diloco.syncer.status.completeness import assess
 from hf_diloco.syncer.status.machine_time import machine_time, machine_time_line
 from hf_diloco.syncer.status.run_clock import RunClock
-from hf_diloco.syncer.status.shortfall import find_shortfall, shortfall_lines
+from hf_diloco.syncer.status.shortfall import shortfall_lines
 from hf_diloco.tools.report.timeline import Timeline
 
 pytestmark = pytest.mark.fast
@@ -107,7 +108,8 @@ def test_summary_and_report_warn_of_a_shortfall_above_five_percent(plan, merged_
 
 @pytest.mark.parametrize(("merged_seconds", "expected"), [(99, True), (100, False)])
 def test_run_that_a_script_has_stopped_is_short_of_any_rest(merged_seconds, expected):
-    assert bool(find_shortfall(status_of(learner(merged_seconds), total_tokens=1000, stopped_early=True))) is expected
+    status = status_of(learner(merged_seconds), total_tokens=1000, stopped_early=True)
+    assert bool(assess(status).shortfall) is expected
 
 
 @pytest.mark.parametrize(

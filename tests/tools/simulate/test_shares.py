@@ -11,7 +11,8 @@ from hf_diloco.algorithm.divergence import is_too_far_apart
 from hf_diloco.storage.resume_command import RunCommands
 from hf_diloco.syncer.merge.unrepaired import warn_if_unrepaired
 from hf_diloco.syncer.status.builder import _while_running
-from hf_diloco.syncer.status.shortfall import is_incomplete, wrong_model_lines
+from hf_diloco.syncer.status.completeness import is_incomplete
+from hf_diloco.syncer.status.shortfall import wrong_model_lines
 from hf_diloco.tools.simulate.virtual_network import Speed
 from hf_diloco.tools.simulate.virtual_run import VirtualRun
 

@@ -13,7 +13,7 @@ from torch import nn
 from hf_diloco.integrations.shared.saving.model_files import model_files
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.syncer.export.model_directory import export_model
-from hf_diloco.syncer.status.shortfall import is_incomplete
+from hf_diloco.syncer.status.completeness import is_incomplete
 
 pytestmark = pytest.mark.fast
 

@@ -14,7 +14,7 @@ from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.protocol.saved_work import SavedFragment, SavedWork, SentWork, Work
 from hf_diloco.protocol.syncer.merging import rivals
 from hf_diloco.storage.stop_request import StopRequest
-from hf_diloco.syncer.status.shortfall import is_incomplete
+from hf_diloco.syncer.status.completeness import is_incomplete
 
 pytestmark = pytest.mark.fast
 

@@ -39,8 +39,8 @@ from hf_diloco.syncer.monitoring.result import selection_lines
 from hf_diloco.syncer.monitoring.tracking import Tracking
 from hf_diloco.syncer.remote.failures import read_failures
 from hf_diloco.syncer.remote.service import RemoteService
-from hf_diloco.syncer.status.findings import left_out_lines
-from hf_diloco.syncer.status.shortfall import find_shortfall, is_incomplete
+from hf_diloco.syncer.status.completeness import assess, is_incomplete
+from hf_diloco.syncer.status.shortfall import describe_causes, left_out_lines, wrong_model_lines
 
 if TYPE_CHECKING:
     from hf_diloco.syncer.service import Syncer
@@ -220,9 +220,11 @@ def _serve(
         display.message(f"The run in {directory.path} has ended; its global model is in {directory.model}")
         final = directory.load_status()
         outdated = outdated_tensors_warning(final.outdated_tensors)
-        shortfall = find_shortfall(final)
+        shortfall = assess(final).shortfall
         overlap = final.overlap.warning() if final.overlap and final.overlap.has_missed_examples else ""
-        problems = [*left_out_lines(final), *(shortfall.causes if shortfall else []), outdated, overlap]
+        causes = describe_causes(final, shortfall) if shortfall else []
+        wrong_model = wrong_model_lines(final, RunCommands(directory.path, final.address))
+        problems = [*left_out_lines(final), *causes, outdated, overlap, *wrong_model]
         for line in filter(None, [*problems, *selection_lines(final, directory.model)]):
             display.message(line)
         display.message("To train it further, pass --extend. Unless it ended early, also raise its length.")

@@ -94,8 +94,7 @@ def prepare_export(files: Mapping[str, bytes]) -> None:
 
 def export_checkpoint(saved: SavedRun, out: Path) -> str | None:
     """Export the model of a checkpoint. See :func:`export_model`."""
-    ledger = Ledger(saved.run_spec.layout.num_fragments)
-    ledger.restore(saved.facts, History(), ())
+    ledger = Ledger.of_checkpoint(saved, History(), ())
     step, num_steps = saved.facts.outer_step, saved.run_spec.last_step
     if saved.facts.num_recipe_steps:
         step, num_steps = min(saved.step, saved.facts.num_recipe_steps), saved.facts.num_recipe_steps

@@ -35,8 +35,7 @@ class _Progress:
         self, saved: SavedRun, history: History, since: Iterable[events.Event], merges: Sequence[events.Round]
     ) -> None:
         self._saved = saved
-        self.ledger = Ledger(saved.run_spec.layout.num_fragments)
-        self.ledger.restore(saved.facts, history, merges)
+        self.ledger = Ledger.of_checkpoint(saved, history, merges)
         self.data = replay_data(saved.run_spec.config, saved.facts.data, since, merges)
 
     @classmethod
@@ -77,6 +76,7 @@ def _as_base(saved: SavedRun, history: History, ancestry: Ancestry, tape_bytes: 
         ancestry=ancestry,
         tape_bytes=tape_bytes,
         final=False,
+        accounts=[{**account, "has_finished": False} for account in saved.facts.accounts],
         known_learners=sorted(history.known_learners),
         gone_learners=sorted(history.gone_learners),
         replaced_learners=tuple(sorted(history.replaced_learners)),

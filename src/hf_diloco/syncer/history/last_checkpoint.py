@@ -20,6 +20,9 @@ def save_last(run: RunState, checkpointer: Checkpointer, wait: Wait) -> bool:
         run.state.reset_to_published()
         for member in run.view.members.connected():
             run.ledger.account(member.learner_id).record_end(member.standing)
+        for account in run.ledger.accounts.values():
+            member = run.view.members.get(account.learner_id)
+            account.has_finished |= member is not None and run.view.has_finished(member)
         run.ledger.end()
         if num_epochs := run.rounds.end_after_epoch():
             run.data.end_after(num_epochs)

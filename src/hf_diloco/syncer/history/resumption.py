@@ -178,8 +178,7 @@ class Resumption:
         total_tokens = self._config.total_tokens
         if total_tokens is None or total_tokens == saved.run_spec.length.amount:
             return None
-        ledger = Ledger(saved.run_spec.layout.num_fragments)
-        ledger.restore(saved.facts, self.history, self.history.merges)
+        ledger = Ledger.of_checkpoint(saved, self.history, self.history.merges)
         if total_tokens <= (num_merged := ledger.tokens_merged):
             raise ConfigError(f"--total-tokens {total_tokens} is too low: the run has {num_merged:,} already.")
         return saved.run_spec.with_length(total_tokens)

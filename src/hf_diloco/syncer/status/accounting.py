@@ -24,7 +24,7 @@ from hf_diloco.syncer.status.bottleneck import RecentMerges
 
 if TYPE_CHECKING:
     from hf_diloco.storage.run_spec import RunSpec
-    from hf_diloco.storage.saved_run import Facts, History
+    from hf_diloco.storage.saved_run import Facts, History, SavedRun
 
 _RATE_SECONDS = 120.0  # long enough to span several steps of a large model
 _MIN_RATE_SECONDS = 2.0  # reports arrive in bursts
@@ -69,6 +69,7 @@ class Account:
     num_learners: int = 1  # more in the account RETIRED
     incarnation: str = ""  # of the latest process
     has_ended: bool = False  # that process has left or the run is over, so none of its tokens are pending
+    has_finished: bool = False  # The learner had completed its training when the final model was saved.
     trained: dict[str, int] = field(default_factory=dict)
     merged: dict[str, float] = field(default_factory=dict)  # mean over the fragments
     overwritten: dict[str, int] = field(default_factory=dict)  # discarded by the learner itself
@@ -286,6 +287,7 @@ class Account:
         return LearnerStatus(
             learner_id=self.learner_id,
             state=state,
+            finished=self.has_finished or None,
             note=note or was_refused or was_late,
             host=self.host,
             global_step=self.global_step,
@@ -331,6 +333,13 @@ class Ledger:
     def begin(self, first_step: int) -> None:
         """Record the step at which a new run begins. Call this before its first checkpoint."""
         self.workload = Workload(first_step)
+
+    @classmethod
+    def of_checkpoint(cls, saved: SavedRun, history: History, merges: Iterable[events.Round]) -> Ledger:
+        """Return the counts of a checkpoint with the later ``merges``."""
+        ledger = cls(saved.run_spec.layout.num_fragments)
+        ledger.restore(saved.facts, history, merges)
+        return ledger
 
     def restore(self, facts: Facts, history: History, merges: Iterable[events.Round]) -> None:
         """Restore the counts from a checkpoint, then add the later ``merges`` that were recovered after a restart."""

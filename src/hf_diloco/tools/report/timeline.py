@@ -18,11 +18,11 @@ from hf_diloco.storage.catalog.scores import ScriptScore
 from hf_diloco.storage.resume_command import RunCommands
 from hf_diloco.storage.status_file import Status, Tokens
 from hf_diloco.syncer.status.accounting import Ledger
-from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines, quality_warnings
+from hf_diloco.syncer.status.findings import payoff_lines, quality_warnings
 from hf_diloco.syncer.status.incidents import incident_lines
 from hf_diloco.syncer.status.machine_time import machine_time, machine_time_line
 from hf_diloco.syncer.status.scores import best_model_lines
-from hf_diloco.syncer.status.shortfall import shortfall_lines, wrong_model_lines
+from hf_diloco.syncer.status.shortfall import left_out_lines, shortfall_lines, wrong_model_lines
 
 MAX_SAMPLES = 4096  # merges that a timeline keeps, which is several for each point of a chart
 
