@@ -92,7 +92,7 @@ def check_selection(job: Job, savers: list[Attempt]) -> Iterator[str]:
         yield "best model: the syncer has no copy"
         return
     stored = marks_in(run_at_step(job.directory, kept.named_step, kept.digest).tensors())
-    if read_marks(job.directory.model) != stored:
+    if read_marks(job.directory.model) != (last_marks(job) if status.missing_best else stored):
         yield "best model: RUN_DIR/model holds another one"
     if kept.is_exact and _loss(stored, best_after) != lowest:
         yield f"best model: the syncer's copy has a loss of {_loss(stored, best_after)}, but the lowest was {lowest}"

@@ -16,15 +16,28 @@ from torch import Tensor
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.catalog.scores import ScriptScore
 from hf_diloco.storage.checkpoint import load_tensors
-from hf_diloco.storage.files import NotWrittenError, checksum_of, exists, flush, write_whole
+from hf_diloco.storage.files import NotWrittenError, checksum_of, exists, flush, link_or_copy, write_whole
 from hf_diloco.storage.migrations.directory import upload_without_index
 
+UPLOADED = "uploaded"  # the name of the directory, in ``evaluated/``
 _INDEX = "index.json"
 
 
 class _Index(msgspec.Struct):
     score: ScriptScore
     checksums: dict[str, str]  # by file
+
+
+def link_uploaded(source: Path, target: Path) -> None:
+    """Link the complete model in a directory, if it has one."""
+    if not exists(source / _INDEX):
+        return
+    index = (source / _INDEX).read_bytes()
+    target.mkdir(parents=True)
+    (target / _INDEX).write_bytes(index)
+    with contextlib.suppress(msgspec.DecodeError, FileNotFoundError):  # `verify` reports the damage.
+        for name in msgspec.json.decode(index, type=_Index).checksums:
+            link_or_copy(source / name, target / name)
 
 
 class UploadedModel:

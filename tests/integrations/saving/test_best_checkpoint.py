@@ -42,8 +42,8 @@ from hf_diloco.syncer.history.continuation import branched, extended, rolled_bac
 from hf_diloco.syncer.history.restore import restore_if_empty
 from hf_diloco.syncer.monitoring.formatting import evaluation_line
 from hf_diloco.syncer.monitoring.result import selection_lines
+from hf_diloco.syncer.status.completeness import is_incomplete
 from hf_diloco.syncer.status.offers import script_results
-from hf_diloco.syncer.status.shortfall import is_incomplete
 from hf_diloco.tools.report.charts import overview
 from hf_diloco.tools.report.timeline import Timeline
 
@@ -226,6 +226,12 @@ def test_best_model_survives_the_loss_of_every_disk(run, tmp_path, monkeypatch):
     assert re.search("best evaluation: .*accuracy 0.9000", (second.directory.model / "README.md").read_text())
 
 
+def assert_holds_last_model(run):
+    """Check that a score whose weights the syncer lacks has selected nothing, and that the run says so."""
+    assert_equal(weights_in(run.directory.model), run.syncer.model()[0])
+    assert is_incomplete(run.directory.load_status())
+
+
 def after_loss_of_best_machine(run, **arguments):
     """Return a run whose best model only the syncer has, and a Trainer that finds a worse one."""
     shutil.rmtree(crash_both(run(), [0.9]).parent)
@@ -239,8 +245,10 @@ def test_best_model_of_a_lost_machine_is_saved_and_uploaded(run, hub, caplog, ac
     run.train(scoring_download(trainer, accuracy))
     trainer.save_model()
     ((_, uploaded),) = hub.uploads
+    (near_copy,) = exported_by(summary(run))
     for found in (uploaded, weights_in(run.path / "out")):
-        assert_equal(found, weights_in(run.directory.model if is_better else trainer.state.best_model_checkpoint))
+        assert_equal(found, weights_in(near_copy if is_better else trainer.state.best_model_checkpoint))
+    assert_holds_last_model(run)
     assert "train_loss" in trainer.state.log_history[-1]
     assert "cannot load" not in caplog.text
 
@@ -265,12 +273,12 @@ def test_script_does_not_continue_if_the_download_of_the_best_model_fails(run, m
     monkeypatch.setattr("hf_diloco.syncer.learners.score_reports.read_part", fail_at_second_part)
     run, trainer = after_loss_of_best_machine(run)
     run.thread.start()
-    with pytest.raises(IncompleteResultError, match=r"Use RUN_DIR/model.*accuracy 0\.9") as raised:
+    with pytest.raises(IncompleteResultError, match=r"Restart the learner.*accuracy 0\.9") as raised:
         trainer.train()
     run.thread.join(DEADLINE_SECONDS)
     assert_equal(trainer.model.state_dict(), weights_in(trainer.state.best_model_checkpoint))
     (exported,) = exported_by(str(raised.value))
-    assert_equal(weights_in(exported), weights_in(run.directory.model))
+    assert_holds_last_model(run)
     assert re.search("best evaluation: .*accuracy 0.9000", (exported / "README.md").read_text())
 
 
@@ -431,6 +439,19 @@ def test_best_model_is_uploaded_and_reaches_an_empty_disk_after_the_run(run, mon
     assert summary(second).endswith("holds the evaluated weights. `hf-diloco export` gives the last model.")
 
 
+def test_uploaded_model_is_restored_from_the_mirror(run, tmp_path):
+    mirror = str(tmp_path / "mirror")
+    first = run("old host", mirror=mirror)
+    first.train(trainer := as_only_reader(selecting(first, [0.9], max_steps=4)))
+    weights = weights_in(trainer.state.best_model_checkpoint)
+    shutil.rmtree(first.path)
+    assert restore_if_empty(RunDirectory(tmp_path / "new host" / "run"), mirror)
+    second = run("new host", may_extend=True, mirror=mirror)
+    second.train(as_only_reader(scoring_download(selecting(second, [0.6], max_steps=6), 0.9)))
+    assert not is_incomplete(second.directory.load_status())
+    assert_equal(weights_in(second.directory.model), weights)
+
+
 def test_upload_is_deleted_when_an_extension_ends_with_a_better_model(run):
     first = run()
     first.train(selecting(first, [0.5], max_steps=4))
@@ -507,9 +528,9 @@ def test_run_is_incomplete_until_the_upload_can_be_stored(run, monkeypatch):
         broken_disk.setattr("hf_diloco.storage.uploaded_model.save_file", failing)
         first.train(trainer := as_only_reader(selecting(first, [0.9], max_steps=4)))
     assert failing.call_count == 1
-    assert "holds global weights within about" in summary(first)
+    assert "has kept global weights within about" in summary(first)
     assert not (first.directory.evaluated / "uploaded").exists()
-    assert is_incomplete(first.directory.load_status())
+    assert_holds_last_model(first)
     assert re.search("lacks the exact weights.*checkpoint-2.*--extend", summary(first))
 
     second = run(may_extend=True)
@@ -530,7 +551,7 @@ def test_script_ends_with_a_model_after_a_cleanup(run, deleted):
             shutil.rmtree(path, ignore_errors=True)
 
     second.train(trainer := selecting(second, [], AtStep(2, clean_up)))
-    assert_equal(trainer.model.state_dict(), weights_in(second.directory.model) if is_lost else weights)
+    assert_equal(trainer.model.state_dict(), weights_in(*exported_by(summary(second))) if is_lost else weights)
 
 
 def test_other_metric_begins_a_new_selection_and_keeps_the_earlier_model(run, caplog):
@@ -766,14 +787,14 @@ def test_stage_with_another_evaluation_set_selects_a_new_model(run):
     assert len(exported_by(text)) == 1, "RUN_DIR/model holds that of the latest stage"
 
 
-def test_status_names_the_saved_checkpoint_if_the_best_evaluation_has_none(run):
+def test_run_ends_with_the_saved_checkpoint_if_nobody_has_the_weights_of_the_best_evaluation(run):
     run = run()
     trainer = selecting(run, [0.5, 0.6, 0.9], save_steps=4, max_steps=8)
     run.train(trainer)
     results = run.directory.load_status().script_results
     assert [(one.value, one.checkpoint) for one in results.best] == [(0.6, trainer.state.best_model_checkpoint)]
-    assert [one.value for one in results.best_unsaved] == [0.9]
-    assert re.search("Best model: .*accuracy 0.9", summary(run))
+    assert_equal(weights_in(run.directory.model), weights_in(trainer.state.best_model_checkpoint))
+    assert re.search("Best model: .*accuracy 0.6.*\n.*\n.*scored better: .*accuracy 0.9", summary(run))
     assert run.directory.load_status().missing_best is None, "the script has chosen not to keep it"
     from_tape = latest_run(run.directory).catalog(read_history(run.directory.tape))
     assert script_results(from_tape) == results

@@ -23,7 +23,7 @@ def test_best_models_of_two_stages_export_the_same_bits_after_a_resume(run, tmp_
     status = run.directory.load_status()
     assert status.state == "finished"
     assert min(checkpoints_by_step(run.directory.checkpoints)) > 28, "the stored checkpoint was pruned"
-    exports = [run.directory.model, *exported_by(summary(run))]  # The run ends with the best of its latest stage.
+    exports = exported_by(summary(run))  # These copies are only near the evaluated weights, so neither is the result.
     found = {
         str(score.value): hashlib.sha256((exported / "model.safetensors").read_bytes()).hexdigest()
         for score, exported in zip(status.script_results.selected, exports, strict=True)

@@ -258,6 +258,23 @@ def test_status_names_a_saved_checkpoint_while_a_better_evaluation_has_none(run)
     assert (results.best_unsaved, run.catalog.wanted) == (results.selected, (weights_at(2),))
 
 
+@pytest.mark.parametrize(("loads_best", "offered", "lost"), [(False, [(1.0, 3)], []), (True, [], [1.0])])
+def test_stand_in_does_not_count_for_a_result_that_nobody_could_upload(run, loads_best, offered, lost):
+    run.reach(3)
+    run.report(score_of(1.0, WeightsId(3, incarnation=1), checkpoint="", loads_best=loads_best))
+    run.write()
+    run.catalog.close()
+    assert (run.offered, run.lost) == (offered, lost)
+
+
+def test_lost_evaluation_does_not_hide_a_saved_model_that_can_be_uploaded(run):
+    run.report(score_of(3.0, run.reach(2), loads_best=True))
+    run.write()
+    run.reach(30)
+    run.report(score_of(2.0, weights_at(4), loads_best=True), score_of(1.0, weights_at(6), checkpoint=""))
+    assert (run.offered, run.lost) == ([(3.0, 2)], [1.0, 2.0])
+
+
 def test_repeated_report_only_moves_the_saved_checkpoint(run):
     run.report(score_of(1.0, weights := run.reach(2), host="old"), score_of(1.0, weights, host="new"))
     assert [one.host for one in run.catalog.scores.entries] == ["new"]

@@ -519,9 +519,8 @@ class TrainerAdapter:
             if self.member is not None and session.last_step.awaits_train_end:
                 session.last_step.after_train_end()
         if best := self._evaluations.missing_best:
-            remedy = (
-                "Use RUN_DIR/model." if best.digest else "Restart the learner that has saved it, and then this one."
-            )
+            is_result = best.digest and best.is_exact
+            remedy = "Use RUN_DIR/model." if is_result else "Restart the learner that has saved it, and then this one."
             raise IncompleteResultError(
                 "The best model of the run could not be downloaded from the syncer, and the script would continue "
                 f"with a worse one. {remedy} The best model has {best.description}"

@@ -14,6 +14,8 @@ Scores compete in *contests*. Each stage has one for the losses of ``--eval-ever
 5. A better score is *lost* if the run has moved on without its checkpoint, as after a crash, a rollback or a restore,
    or if its evaluation was given up because the learner lost its connection. It is reported, and neither replaces nor
    keeps out any model.
+6. Only the evaluated weights themselves become the result of a run. If a script ends with its best model and has not
+   saved that of a score, nobody could upload them, so a stand-in does not count for that score.
 """
 
 import math
@@ -61,6 +63,17 @@ def checkpoint_of(weights: WeightsId | None, stored: Sequence[StoredWeights]) ->
     return next(iter(exact or [one for one in stored if weights in one.written_for]), None)
 
 
+def is_exact_copy(checkpoint: StoredWeights | None, score: ScriptScore) -> bool:
+    """Return whether a checkpoint has the very model of a score, with its buffers."""
+    if checkpoint is None or score.weights is None:
+        return False
+    return checkpoint.weights.digest == score.weights.digest and not checkpoint.has_other_buffers
+
+
+def _needs_exact_copy(entry: ScriptScore) -> bool:
+    return entry.loads_best and not entry.checkpoint and entry.model != "final"
+
+
 class Catalog:
     """A state machine whose inputs are the scores, the step of the global model and the checkpoints on disk.
 
@@ -70,7 +83,7 @@ class Catalog:
         stored: The checkpoints that were on disk after the last write.
         wanted: The weights whose checkpoints must not be deleted.
         offers: The best model of each contest that has one, beginning with the contest that has the latest entry.
-        lost: The best lost score of each contest that has one.
+        lost: The best lost score of each contest that has one, and the best one whose script could upload it.
     """
 
     def __init__(self, scores: Scores, ancestry: Ancestry, stored: Iterable[StoredWeights]) -> None:
@@ -177,8 +190,10 @@ class Catalog:
         kept = [entry for entry in ranking if self._checkpoint(entry)][:1]
         better = [entry for entry in ranking if not kept or entry.cost < kept[0].cost]
         waiting = [entry for entry in better if self._is_waiting(entry.weights) and not self._candidate(entry)]
-        lost = [entry for entry in better if entry not in waiting][:1]
         saved = [entry for entry in ranking if entry.checkpoint]
+        passed = [entry for entry in better if entry not in waiting]
+        uploadable = [entry for entry in passed if entry in saved and entry.loads_best]
+        lost = list(dict.fromkeys(passed[:1] + uploadable[:1]))
         # Only its script can have a model whose weights are unknown, such as one from before the run.
         foreign = [entry for entry in lost if entry in saved and entry.weights is None]
         uploaded = [entry for entry in ranking if self._uploaded and entry.is_of(self._uploaded)]
@@ -194,6 +209,8 @@ class Catalog:
     def _checkpoint(self, entry: ScriptScore) -> StoredWeights | None:
         """Return the checkpoint that has an entry's weights, or that was accepted as their stand-in."""
         found = self._candidate(entry)
+        if _needs_exact_copy(entry):
+            return found if is_exact_copy(found, entry) else None
         is_exact = found and entry.weights and found.weights.digest == entry.weights.digest
         return found if is_exact or entry.stand_in else None
 
@@ -207,7 +224,7 @@ class Catalog:
     def _with_stand_in(self, entry: ScriptScore, earlier: Sequence[ScriptScore]) -> ScriptScore:
         """Accept a stand-in, and remember it by its weights, because a later checkpoint of its step may replace it."""
         found, weights = self._candidate(entry), entry.weights
-        if found is None or weights is None or found.weights.digest == weights.digest:
+        if found is None or weights is None or found.weights.digest == weights.digest or _needs_exact_copy(entry):
             return entry
         rivals = [one for one in earlier if one.contest == entry.contest and self._checkpoint(one)]
         best = min(rivals, key=lambda one: one.cost, default=None)

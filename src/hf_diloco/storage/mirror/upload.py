@@ -24,6 +24,7 @@ from hf_diloco.storage.rollback import has_all_fragments
 from hf_diloco.storage.run_directory import JOB_NAME, RunDirectory
 from hf_diloco.storage.run_format import RUN_FORMAT
 from hf_diloco.storage.spike_checkpoint import read_spikes, write_spikes
+from hf_diloco.storage.uploaded_model import UPLOADED, link_uploaded
 
 logger = logging.getLogger(__name__)
 
@@ -144,6 +145,7 @@ class Uploader:
         # The checkpoint's writer has just put the models that the catalog wants into `evaluated/`.
         for kept in (checkpoint, *(one.path for one in stored_weights(directory.evaluated))):
             link_tree(kept, staging / kept.parent.name / kept.name)
+        link_uploaded(directory.evaluated / UPLOADED, staging / directory.evaluated.name / UPLOADED)
         self._stage_spikes(RunDirectory(staging, create=False))
         directory.read_or_make_run_id()
         patterns = (*_SMALL_FILES, *([directory.status.name] if is_finished else []))

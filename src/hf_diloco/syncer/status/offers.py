@@ -1,6 +1,6 @@
 """Puts the catalog's scores and offers into the status."""
 
-from hf_diloco.storage.catalog.catalog import Catalog, Offer
+from hf_diloco.storage.catalog.catalog import Catalog, Offer, is_exact_copy
 from hf_diloco.storage.catalog.scores import NUM_RECENT
 from hf_diloco.storage.checkpoint import step_name
 from hf_diloco.storage.status_file import BetterModel, KeptModel, ScriptResults, Status
@@ -56,10 +56,7 @@ def script_results(catalog: Catalog) -> ScriptResults:
 
 def has_evaluated_weights(offer: Offer) -> bool:
     """Return whether the syncer has the very model of an offer, with its buffers."""
-    if offer.is_uploaded or offer.score.model == "final":
-        return True
-    found, weights = offer.checkpoint, offer.score.weights
-    return bool(found and weights and found.weights.digest == weights.digest and not found.has_other_buffers)
+    return offer.is_uploaded or offer.score.model == "final" or is_exact_copy(offer.checkpoint, offer.score)
 
 
 def kept_model(offer: Offer, catalog: Catalog) -> KeptModel | None:

@@ -59,10 +59,19 @@ def undecided_rival(status: Status) -> ScriptScore | None:
     return next((one for one in status.script_results.selected if one.stage == name), None)
 
 
+def _has_evaluated_weights(status: Status, stage: str) -> bool:
+    """Return whether the very model that has the best score of a stage is on the syncer's disk."""
+    kept = status.kept_models.get(stage)
+    return stage == status.uploaded_stage or (kept is not None and kept.is_exact and not kept.has_other_buffers)
+
+
 def selected_score(status: Status) -> ScriptScore | None:
-    """Return the score whose model replaces the last one in ``RUN_DIR/model``, because the script ends with it."""
+    """Return the score whose model replaces the last one in ``RUN_DIR/model``, because the script ends with it.
+
+    A copy that is only near the evaluated weights has no score, so it is not known to be better than the last model.
+    """
     name = _selecting_stage(status)
-    if name is None or (name != status.uploaded_stage and name not in status.kept_models):
+    if name is None or not _has_evaluated_weights(status, name):
         return None
     return next((one for one in status.script_results.selected if one.stage == name and one.model != "final"), None)
 
@@ -73,9 +82,7 @@ def missing_best(status: Status) -> ScriptScore | None:
     if name is None:
         return None
     candidates = [score for score in status.lost_scores if score.metric]
-    kept = status.kept_models.get(name)
-    is_exact = name == status.uploaded_stage or (kept is not None and kept.is_exact and not kept.has_other_buffers)
-    if not is_exact:
+    if not _has_evaluated_weights(status, name):
         candidates += [score for score in status.script_results.selected if score.model != "final"]
     return next((score for score in candidates if score.stage == name and score.checkpoint and score.loads_best), None)
 
@@ -85,15 +92,9 @@ def best_model_lines(status: Status, run_dir: Path | None = None) -> list[str]:
     lines: list[str] = []
     for score in status.script_results.selected:
         label = "Best model of another stage or evaluation set" if lines else "Best model"
-        kept = status.kept_models.get(score.stage)
-        first, *rest = describe_best(score, kept, run_dir)
+        first, *rest = describe_best(score, status.kept_models.get(score.stage), run_dir)
         if run_dir and score == selected_score(status):
-            held = EVALUATED_WEIGHTS
-            if kept is None or score.stage == status.uploaded_stage:
-                rest = []
-            else:
-                held, rest = describe_kept(kept), rest[1:]
-            rest.insert(0, f"{run_dir / 'model'} holds {held}. `hf-diloco export` gives the last model.")
+            rest = [f"{run_dir / 'model'} holds {EVALUATED_WEIGHTS}. `hf-diloco export` gives the last model."]
         lines += [f"{label}: {first}", *rest]
     return lines
 
