@@ -158,6 +158,7 @@ class LearnerStatus(Struct, kw_only=True):
     learner_id: int = 0
     state: str = ""  # joining, training, idle, finished, absent (disconnected), left (exited gracefully) or unknown
     finished: Annotated[bool | None, _help("Whether the learner completed its training.")] = None
+    had_failed: bool | None = None  # When the final model was saved, it was evicted, or absent and unfinished.
     note: str = ""  # why it is not being merged
     host: str = ""
     global_step: Annotated[int | None, _help("Global step that the learner has reached.")] = None

@@ -6,7 +6,7 @@ from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.status.builder import stored_status
 from hf_diloco.syncer.status.completeness import assess
-from hf_diloco.syncer.status.shortfall import describe_causes, left_out_lines, num_make_up_steps
+from hf_diloco.syncer.status.shortfall import describe_causes, left_out_lines
 
 
 def check_completeness(run: Run) -> None:
@@ -19,6 +19,6 @@ def check_completeness(run: Run) -> None:
 
 
 def _lack(status: Status) -> list[object]:
-    shortfall = assess(status).shortfall
-    missing = [*describe_causes(status, shortfall), num_make_up_steps(status, shortfall)] if shortfall else []
-    return [*left_out_lines(status), *missing]
+    found = assess(status)
+    causes = describe_causes(status, found.shortfall) if found.shortfall else []
+    return [*left_out_lines(status), *causes, found.num_make_up_steps]

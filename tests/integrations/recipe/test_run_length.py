@@ -24,7 +24,6 @@ from hf_diloco.protocol.syncer.damping.damper import Damper
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.syncer.learners.measure import Measure
 from hf_diloco.syncer.status.completeness import assess, is_incomplete
-from hf_diloco.syncer.status.shortfall import num_make_up_steps
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
 
@@ -228,7 +227,7 @@ def test_steps_that_make_up_for_a_shortfall_do_not_enlarge_the_plan(run):
     first = run(**settings)
     first.train(first.counting_trainer(0, num_steps=10))
     before = first.directory.load_status()
-    assert num_make_up_steps(before, assess(before, interrupted=[1]).shortfall) == 5
+    assert assess(before).num_make_up_steps == 5
     second = run(may_extend=True, **settings)
     second.train(second.counting_trainer(0, num_steps=15))
     after = second.directory.load_status()

@@ -174,6 +174,14 @@ def test_short_run_is_incomplete_if_it_has_lost_a_learner(changes, state, expect
     assert is_incomplete(status) == expected
 
 
+@pytest.mark.parametrize("state", ["absent", "joining", "left"])
+@pytest.mark.parametrize("had_failed", [True, False])
+def test_what_a_learner_does_after_the_final_model_changes_nothing(had_failed, state):
+    status = status_of(recipe_steps=80, progress=0.5)
+    status.learners[1].state, status.learners[1].had_failed = state, had_failed
+    assert is_incomplete(status) == had_failed
+
+
 @pytest.mark.parametrize(
     ("row", "tokens_planned", "expected"),
     [

@@ -76,7 +76,7 @@ def _as_base(saved: SavedRun, history: History, ancestry: Ancestry, tape_bytes: 
         ancestry=ancestry,
         tape_bytes=tape_bytes,
         final=False,
-        accounts=[{**account, "has_finished": False} for account in saved.facts.accounts],
+        accounts=[{**account, "had_failed": None} for account in saved.facts.accounts],
         known_learners=sorted(history.known_learners),
         gone_learners=sorted(history.gone_learners),
         replaced_learners=tuple(sorted(history.replaced_learners)),

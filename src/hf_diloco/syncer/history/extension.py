@@ -10,7 +10,7 @@ from hf_diloco.protocol.messages import Hello
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import SavedRun
 from hf_diloco.storage.status_file import Status
-from hf_diloco.syncer.status.shortfall import find_shortfall, num_make_up_steps
+from hf_diloco.syncer.status.completeness import assess
 
 _MIN_GROWTH = 1.05  # the same epochs take slightly different numbers of steps on different shards
 
@@ -71,15 +71,14 @@ def longer_spec(saved: SavedRun, hello: Hello, config: SyncerConfig, final: Stat
     elif unit is Unit.STEPS and hello.total_steps and hello.steps_from_epochs == run_spec.hello.steps_from_epochs:
         is_raised = hello.total_steps > amount * (_MIN_GROWTH if hello.steps_from_epochs else 1)
         wanted = hello.total_steps if is_raised else wanted
-    shortfall = find_shortfall(final)
+    found = assess(final)
     if wanted > amount:
-        num_added = min(num_make_up_steps(final, shortfall), int(wanted - amount)) if shortfall else 0
+        num_added = min(found.num_make_up_steps, int(wanted - amount))
         return replace(run_spec.with_length(wanted), num_make_up_steps=run_spec.num_make_up_steps + num_added)
     reopened = replace(run_spec, num_reopenings=run_spec.num_reopenings + 1)
     if unit is Unit.EPOCHS:
-        has_unread = any(dataset.num_unread for dataset in final.coverage)
-        return reopened.with_length(amount) if wanted == amount and has_unread else None
-    if shortfall is not None and shortfall.has_ended_early:
+        return reopened.with_length(amount) if wanted == amount and found.has_unread_examples else None
+    if found.shortfall is not None and found.shortfall.has_ended_early:
         # If little was missing, the estimate of the last step was replaced with the step at which the run ended.
         if run_spec.length.unit.follows_tokens:
             reopened.estimated_steps = max(run_spec.last_step, final.outer_step + 1)

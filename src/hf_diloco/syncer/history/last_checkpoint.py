@@ -1,6 +1,7 @@
 """Settles the accounts of a run that ends or is stopped, and writes its last checkpoint."""
 
 from hf_diloco.protocol.syncer.ending.stages import RunPhase
+from hf_diloco.protocol.syncer.membership.member_states import Connection
 from hf_diloco.syncer.history.checkpointing import Checkpointer
 from hf_diloco.syncer.history.pending_writes import Wait, Write
 from hf_diloco.syncer.merge.unrepaired import warn_if_unrepaired
@@ -21,8 +22,8 @@ def save_last(run: RunState, checkpointer: Checkpointer, wait: Wait) -> bool:
         for member in run.view.members.connected():
             run.ledger.account(member.learner_id).record_end(member.standing)
         for account in run.ledger.accounts.values():
-            member = run.view.members.get(account.learner_id)
-            account.has_finished |= member is not None and run.view.has_finished(member)
+            if account.had_failed is None:  # else an earlier syncer has saved the final model
+                account.had_failed = _has_failed(run, account.learner_id)
         run.ledger.end()
         if num_epochs := run.rounds.end_after_epoch():
             run.data.end_after(num_epochs)
@@ -41,3 +42,12 @@ def save_last(run: RunState, checkpointer: Checkpointer, wait: Wait) -> bool:
     run.score_reports.poll()
     warn_if_unrepaired(run.view, run.directory, run.tape)  # after old checkpoints are deleted
     return True
+
+
+def _has_failed(run: RunState, learner_id: int) -> bool:
+    """Return whether a learner is evicted, or is absent although it had yet to finish."""
+    if learner_id in run.evictions.reasons:
+        return True
+    if (member := run.view.members.get(learner_id)) is None:
+        return not run.ancestry.began_as_branch  # A branch expects no learner of the original run.
+    return member.connection is Connection.ABSENT and not run.view.has_finished(member)

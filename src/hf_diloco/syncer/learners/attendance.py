@@ -53,8 +53,8 @@ class Attendance:
         site = self._plan_site(learner_id, hello)
         own_step = max(min(account.own_step, run.outer_step), 0) if site else None
         tokens_lost = account.begin(hello)
-        if run.view.phase is RunPhase.FINISHED:  # it only fetches the final parameters
-            run.ledger.end()
+        if run.view.phase is RunPhase.FINISHED:
+            account.serve_latecomer()
         lost = f" Its previous process lost at least {tokens_lost:,} unmerged tokens." if tokens_lost else ""
         logger.info("[syncer · step %d] Learner %d connected from %s.%s", run.step, learner_id, hello.host, lost)
         run.tape.record(

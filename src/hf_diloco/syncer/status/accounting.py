@@ -69,7 +69,7 @@ class Account:
     num_learners: int = 1  # more in the account RETIRED
     incarnation: str = ""  # of the latest process
     has_ended: bool = False  # that process has left or the run is over, so none of its tokens are pending
-    has_finished: bool = False  # The learner had completed its training when the final model was saved.
+    had_failed: bool | None = None  # see `LearnerStatus`
     trained: dict[str, int] = field(default_factory=dict)
     merged: dict[str, float] = field(default_factory=dict)  # mean over the fragments
     overwritten: dict[str, int] = field(default_factory=dict)  # discarded by the learner itself
@@ -147,6 +147,10 @@ class Account:
             self.paused_seconds = 0.0
             self.loss = None
             self.token_rate, self.paused_rate = Rate(), Rate()
+
+    def serve_latecomer(self) -> None:
+        """Record that the latest process only fetches the final model, which does not change what that lacks."""
+        self.has_ended, self.had_failed = True, bool(self.had_failed)
 
     def count_trained(self, process: str, num_tokens: int) -> None:
         """Record that a process has trained on at least this many tokens."""
@@ -287,7 +291,7 @@ class Account:
         return LearnerStatus(
             learner_id=self.learner_id,
             state=state,
-            finished=self.has_finished or None,
+            had_failed=self.had_failed,
             note=note or was_refused or was_late,
             host=self.host,
             global_step=self.global_step,
@@ -367,6 +371,9 @@ class Ledger:
             for process, num_tokens in join.saved_tokens.items():
                 self.account(join.learner_id).count_trained(process, num_tokens)
         for learner_id, incarnation in history.processes.items():
+            if history.final:
+                self.account(learner_id).connect(incarnation)
+                self.account(learner_id).serve_latecomer()
             self.account(learner_id).incarnation = incarnation
         for learner_id, site in history.sites.items():
             account = self.account(learner_id)

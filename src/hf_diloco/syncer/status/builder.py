@@ -25,7 +25,6 @@ from hf_diloco.storage.saved_run import History, SavedRun
 from hf_diloco.storage.status_file import OVER, Status
 from hf_diloco.syncer.history.recipe_position import stored_recipe_position
 from hf_diloco.syncer.history.resumption import Resumption
-from hf_diloco.syncer.learners.evictions import Evictions
 from hf_diloco.syncer.run import RunCoordinator
 from hf_diloco.syncer.status.accounting import Ledger
 from hf_diloco.syncer.status.offers import describe_catalog
@@ -120,11 +119,8 @@ def _while_waiting(process: SyncerProcess, now: float) -> Status:
 def stored_status(saved: SavedRun, history: History, catalog: Catalog, now: float) -> Status:
     """Return the position and the token counts of a run that the syncer has not resumed yet."""
     ledger = Ledger.of_checkpoint(saved, history, history.merges)
-    states = _of_original_run(ledger, history.ancestry)
-    states |= dict.fromkeys(history.known_learners, ("absent", "")) | dict.fromkeys(history.gone_learners, ("left", ""))
-    status = ledger.status(states, now, wants_damping=saved.run_spec.config.damping != "off")
+    status = ledger.status({}, now, wants_damping=saved.run_spec.config.damping != "off")
     _describe_plan(status, saved.run_spec, ledger, history.ancestry)
-    _describe_evictions(status, Evictions(saved.directory.path))
     describe_catalog(status, catalog)
     step = max([saved.facts.outer_step, *(merge.version.outer_step for merge in history.merges)])
     if history.final:
@@ -178,9 +174,12 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     status.missing_best = missing_best(status)
     run.wait_report.describe(status, now)
     for learner in status.learners:
+        if (reason := run.evictions.reasons.get(learner.learner_id)) is not None:
+            learner.evicted = True
+            learner.note = f"evicted: {reason}"
         member = run.view.members.get(learner.learner_id)
         if member is not None and member.incarnation:  # else it left under an earlier syncer
-            learner.finished = learner.finished or run.view.has_finished(member)
+            learner.finished = run.view.has_finished(member)
         if member is not None and member.connection in LINKED:
             learner.hung = member.is_hung
             upload = run.view.upload_plan(member)
@@ -203,14 +202,6 @@ def _describe_plan(status: Status, run_spec: RunSpec, ledger: Ledger, ancestry: 
     status.tokens_undone = ancestry.tokens_undone
 
 
-def _describe_evictions(status: Status, evictions: Evictions) -> None:
-    status.evictions = sorted(evictions.reasons.items())
-    for learner in status.learners:
-        if (reason := evictions.reasons.get(learner.learner_id)) is not None:
-            learner.evicted = True
-            learner.note = f"evicted: {reason}"
-
-
 def _num_missing_sites(status: Status, run_spec: RunSpec, data: DataState) -> int:
     """Count the expected learners that have never joined, if each of the others has declared its data as its own."""
     datasets = data.datasets.values()
@@ -225,7 +216,7 @@ def _describe_incidents(status: Status, run: RunCoordinator) -> None:
     quarantines = [dataset.quarantine for dataset in run.data.state.datasets.values()]
     batches = [item for quarantine in quarantines for item in quarantine.skipped if item.is_batch]
     status.skipped_batches = [str(item)[:_MAX_BATCH_TEXT] for item in batches[:_NUM_NAMED_BATCHES]]
-    _describe_evictions(status, run.evictions)
+    status.evictions = sorted(run.evictions.reasons.items())
     own_forks = [fork for fork in run.ancestry.forks if fork.run_id == run.ancestry.run_id]
     status.restored_steps = [fork.outer_step for fork in own_forks if fork.kind == "restore"]
 
@@ -247,14 +238,11 @@ def _rate(seconds_per_byte: float | None) -> float | None:
     return round(1 / seconds_per_byte, 1) if seconds_per_byte else None
 
 
-def _of_original_run(ledger: Ledger, ancestry: Ancestry) -> dict[int, tuple[str, str]]:
-    """Return the default states of a branch, which counts the original run's learners but expects none of them."""
-    return dict.fromkeys(ledger.accounts, ("left", "trained the original run")) if ancestry.began_as_branch else {}
-
-
 def _states_and_notes(run: RunCoordinator, now: float) -> dict[int, tuple[str, str]]:
     is_over = run.view.phase is RunPhase.FINISHED
-    learners = _of_original_run(run.ledger, run.ancestry)
+    learners = {}
+    if run.ancestry.began_as_branch:  # it counts the original run's learners, but expects none of them
+        learners = dict.fromkeys(run.ledger.accounts, ("left", "trained the original run"))
     for learner_id, member in run.view.members.items():
         learners[learner_id] = member.state(now), "" if is_over else member.note(now)
     evaluator = run.evaluations.evaluator

@@ -65,6 +65,8 @@ class Completeness(NamedTuple):
         is_incomplete: Whether the run has finished, and lacks data, steps or buffers, or has not the selected model.
         left_out: The data that a finished run has left out, if any.
         shortfall: The training that it lacks, if any.
+        num_make_up_steps: The steps beyond its length that it needs for its planned tokens, whatever the cause.
+        has_unread_examples: Whether any distributed dataset has examples that are not merged.
         undecided_rival: The best earlier score, if the run lacks the score of its final model.
         is_unrepaired: Whether its result is an average of models that were long apart, and is too recent.
     """
@@ -72,6 +74,8 @@ class Completeness(NamedTuple):
     is_incomplete: bool
     left_out: LeftOut | None
     shortfall: Shortfall | None
+    num_make_up_steps: int
+    has_unread_examples: bool
     undecided_rival: ScriptScore | None
     is_unrepaired: bool
 
@@ -96,7 +100,8 @@ def assess(status: Status, interrupted: Sequence[int] = ()) -> Completeness:
     has_missed_examples = status.overlap is not None and status.overlap.has_missed_examples
     has_wrong_weights = bool(status.outdated_tensors or status.missing_best or rival or is_unrepaired)
     is_incomplete = is_finished and (lacks_training or has_missed_examples or has_wrong_weights)
-    return Completeness(is_incomplete, left_out, shortfall, rival, is_unrepaired)
+    num_steps = 0 if shortfall and shortfall.has_ended_early else _num_missing_steps(status)
+    return Completeness(is_incomplete, left_out, shortfall, num_steps, _has_unread(status), rival, is_unrepaired)
 
 
 def is_incomplete(status: Status) -> bool:
@@ -150,6 +155,10 @@ def _lacks_examples(dataset: Coverage, status: Status) -> bool:
     return is_short and bool(rows) and all(map(_has_failed, rows)) and any(map(_was_repeated, others))
 
 
+def _has_unread(status: Status) -> bool:
+    return any(dataset.num_unread for dataset in status.coverage)
+
+
 def _was_repeated(dataset: Coverage) -> bool:
     return dataset.num_examples is not None and dataset.num_trained > dataset.num_examples
 
@@ -162,6 +171,8 @@ def _has_failed(row: LearnerStatus) -> bool:
     """Return whether a learner was evicted, or is absent, although it had yet to finish."""
     if row.own_steps is not None and not _lacks_own_steps(row):
         return False
+    if row.had_failed is not None:  # A learner that returns later only fetches the final model.
+        return row.had_failed
     return row.evicted or (row.state == "absent" and not row.finished)
 
 
@@ -187,16 +198,29 @@ def _shortfall(status: Status, interrupted: Sequence[int]) -> Shortfall | None:
     has_ended_early = status.outer_step < (status.total_steps or 0)
     # The last step of a run by epochs is only an estimate.
     if status.total_epochs and status.stopped_early:
-        has_ended_early = any(dataset.num_unread for dataset in status.coverage)
+        has_ended_early = _has_unread(status)
 
-    # In a run by epochs, the others take over lost work. A learner that is merely slow does not make a run short.
-    may_lack_tokens = not status.total_epochs and (not status.tokens_planned or missing_share > LENGTH_TOLERANCE)
+    # A learner that is merely slow does not make a run short.
+    may_lack_tokens = _may_lack_tokens(status)
     failed = [row.learner_id for row in status.learners if row.restarts or row.has_missed_steps or _has_failed(row)]
     if may_lack_tokens and not has_ended_early and (interrupted or failed):
         return Shortfall(missing_share, has_ended_early, learner_ids=sorted({*interrupted, *failed}))
     if may_lack_tokens and _num_lost_by_failures(status) > _TOLERATED_LOSS * (status.tokens_planned or math.inf):
         return Shortfall(missing_share, has_ended_early, has_lost_tokens=True)
     return Shortfall(missing_share, has_ended_early) if has_ended_early else None
+
+
+def _may_lack_tokens(status: Status) -> bool:
+    """Return whether a run's steps have fewer tokens than planned. In any other unit, lost work is trained again."""
+    if status.total_epochs or status.total_tokens or status.recipe_steps:
+        return False
+    return not status.tokens_planned or _merged_share(status) < 1 - LENGTH_TOLERANCE
+
+
+def _num_missing_steps(status: Status) -> int:
+    if not (status.total_steps and _may_lack_tokens(status)):
+        return 0
+    return math.ceil(round(max(1 - _merged_share(status), 0.0) * status.total_steps, 6))
 
 
 def _of_merged_work(status: Status, share: float) -> Shortfall | None:
@@ -228,7 +252,7 @@ def _was_cut_short(status: Status, shortfall: Shortfall) -> bool:
         has_missed_data = any(row.missed_steps > max_missed_steps or _was_lost(row, status) for row in status.learners)
         return (has_lost_work or has_missed_data) and shortfall.share > LENGTH_TOLERANCE
     has_lost_learner = any(map(_has_failed, status.learners))
-    if has_lost_learner and status.total_epochs and any(dataset.num_unread for dataset in status.coverage):
+    if has_lost_learner and status.total_epochs and _has_unread(status):
         return True
     # The share of the shortfall would also count the tokens that a slow or small site was never going to train.
     if status.progress is None or status.progress >= 1 - LENGTH_TOLERANCE:

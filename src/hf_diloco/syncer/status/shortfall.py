@@ -11,18 +11,6 @@ from hf_diloco.syncer.status.scores import describe_score, has_stopped_improving
 _MAX_LISTED_IDS = 16
 
 
-def find_shortfall(status: Status) -> Shortfall | None:
-    """Return what an extension makes up for. Only a launcher may have seen a learner fail, so any cause counts."""
-    return assess(status, interrupted=[row.learner_id for row in status.learners]).shortfall
-
-
-def num_make_up_steps(status: Status, shortfall: Shortfall) -> int:
-    """Return the steps beyond its length that a run needs in order to train its planned tokens."""
-    if shortfall.has_ended_early or not status.total_steps:
-        return 0
-    return math.ceil(round(shortfall.share * status.total_steps, 6))
-
-
 def name_learners(learner_ids: Sequence[int]) -> str:
     """Name one or more learners at the start of a sentence."""
     return f"Learner{'s' * (len(learner_ids) > 1)} {', '.join(map(str, learner_ids))}"
@@ -117,8 +105,8 @@ def shortfall_lines(status: Status, commands: RunCommands, interrupted: Sequence
     if not shortfall.share or (status.total_epochs and found.left_out):
         return causes
     remedy = f"To train the rest, {commands.instruction(commands.extend())}."
-    if num_steps := num_make_up_steps(status, shortfall):
-        total_steps = status.outer_step + num_steps
+    if found.num_make_up_steps:
+        total_steps = status.outer_step + found.num_make_up_steps
         remedy = (
             f"To make up for it, {commands.instruction(commands.extend(total_steps))}. If the script sets its own "
             f"number of steps, first raise that (max_steps) to {total_steps}."
