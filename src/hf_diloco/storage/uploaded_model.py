@@ -19,7 +19,7 @@ from hf_diloco.storage.checkpoint import load_tensors
 from hf_diloco.storage.files import NotWrittenError, checksum_of, exists, flush, link_or_copy, write_whole
 from hf_diloco.storage.migrations.directory import upload_without_index
 
-UPLOADED = "uploaded"  # the name of the directory, in ``evaluated/``
+UPLOADED = "uploaded"  # This names the directory in `evaluated/`, and begins the digest of its model.
 _INDEX = "index.json"
 
 

@@ -32,13 +32,14 @@ from hf_diloco.storage.migrations.streams import in_keys_of_run, missing_key_ver
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec, layout_of
-from hf_diloco.storage.saved_run import SavedRun, amend_latest, latest_run, run_at_step
+from hf_diloco.storage.saved_run import SavedRun, amend_latest, latest_run
 from hf_diloco.storage.status_file import as_status, write_status
 from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.distribution import Distribution
-from hf_diloco.syncer.export.model_card import add_evaluation, add_selection, add_uploaded_selection, run_facts
-from hf_diloco.syncer.export.model_directory import export_checkpoint, export_model, prepare_export
+from hf_diloco.syncer.export.model_card import add_evaluation, run_facts
+from hf_diloco.syncer.export.model_directory import export_model, prepare_export
+from hf_diloco.syncer.export.selected import export_selected
 from hf_diloco.syncer.guarded_links import GuardedLinks
 from hf_diloco.syncer.history.extension import is_longer, longer_spec, spec_for_new_data
 from hf_diloco.syncer.history.pending_writes import AbandonedWriteError, Write
@@ -260,21 +261,12 @@ class Syncer:
     def _export_selected(self) -> None:
         """Replace the last model with an earlier one that the script has selected. Call this after its last score."""
         self._run.best_upload.close()
-        status, model_dir = as_status(self.status()), self._directory.model
+        status = as_status(self.status())
         if (score := selected_score(status)) is None:
             return
         self._serve(lambda: not self.mirror.is_uploading)  # An upload reads the files that are replaced here.
-        if score.stage == status.uploaded_stage:
-            final = latest_run(self._directory)
-            assert final is not None
-            saved = self._run.best_upload.applied_to(final)
-            complete_card = partial(add_uploaded_selection, model_dir, score)
-        else:
-            kept = status.kept_models[score.stage]
-            saved = run_at_step(self._directory, kept.named_step, kept.digest)
-            complete_card = partial(add_selection, model_dir, status, kept.named_step, kept.digest)
-        self._run.writes.retry(Write.EXPORT, partial(export_checkpoint, saved, model_dir), self._wait_for_disk)
-        complete_card()
+        export = partial(export_selected, self._directory, status, score)
+        self._run.writes.retry(Write.EXPORT, export, self._wait_for_disk)
         self.mirror.request_model_upload()
 
     def _save_amendments(self) -> None:

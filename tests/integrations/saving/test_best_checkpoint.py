@@ -445,7 +445,9 @@ def test_uploaded_model_is_restored_from_the_mirror(run, tmp_path):
     first.train(trainer := as_only_reader(selecting(first, [0.9], max_steps=4)))
     weights = weights_in(trainer.state.best_model_checkpoint)
     shutil.rmtree(first.path)
-    assert restore_if_empty(RunDirectory(tmp_path / "new host" / "run"), mirror)
+    shutil.rmtree(tmp_path / "mirror" / "model")  # as if the syncer had died before that upload
+    restore_if_empty(restored := RunDirectory(tmp_path / "new host" / "run"), mirror)
+    assert_equal(weights_in(restored.model), weights)
     second = run("new host", may_extend=True, mirror=mirror)
     second.train(as_only_reader(scoring_download(selecting(second, [0.6], max_steps=6), 0.9)))
     assert not is_incomplete(second.directory.load_status())

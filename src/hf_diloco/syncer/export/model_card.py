@@ -100,8 +100,8 @@ def add_selection(model_dir: Path, status: Status, step: int, digest: str | None
     _write_evaluation(model_dir, lines)
 
 
-def add_uploaded_selection(model_dir: Path, score: ScriptScore) -> None:
-    """Replace the evaluation in the card of a best model that a learner has uploaded."""
+def add_exact_selection(model_dir: Path, score: ScriptScore) -> None:
+    """Replace the evaluation in the card of a model that has the evaluated weights of a score."""
     _write_evaluation(model_dir, _selection_lines(score, EVALUATED_WEIGHTS))
 
 

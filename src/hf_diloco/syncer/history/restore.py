@@ -14,6 +14,7 @@ from hf_diloco.storage.mirror.ownership import claim_mirror, owner_path
 from hf_diloco.storage.mirror.store import Manifest, Position, Store, open_mirror
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import RUN_FORMAT
+from hf_diloco.syncer.status.scores import selected_score
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +58,7 @@ def restore_if_empty(directory: RunDirectory, url: str | None) -> int | None:
                 generation = claim_mirror(store, directory).generation_number
                 commit_restore(staging, generation)
                 LearnerIds(staging).skip_lost_ids(num_restores=generation - 1)
-                _export_missing_model(RunDirectory(staging, create=False))
+                _export_result(RunDirectory(staging, create=False))
                 _move_into_place(staging, directory)
                 return manifest.outer_step
     except OSError as error:
@@ -118,13 +119,22 @@ def _download(store: Store, position: Position, manifest: Manifest, staging: Pat
     return True
 
 
-def _export_missing_model(download: RunDirectory) -> None:
-    """Export the model of a finished run whose mirror lacked it, because no syncer runs for such a run."""
-    if exists(download.model) or not exists(download.status):  # only a finished run's copy has a status
+def _export_result(download: RunDirectory) -> None:
+    """Export the model of a finished run if its mirror may lack it, because no syncer runs for such a run."""
+    if not exists(download.status):  # only a finished run's copy has a status
         return
     from hf_diloco.storage.saved_run import latest_run  # these load torch
     from hf_diloco.syncer.export.model_directory import export_checkpoint
+    from hf_diloco.syncer.export.selected import export_selected
 
+    status = download.load_status()
+    if score := selected_score(status):  # The mirror may still have the last model, which is uploaded first.
+        try:
+            export_selected(download, status, score)
+        except DiLoCoError as error:
+            logger.warning("The restored model may be the last one instead of the best one: %s", error)
+    if exists(download.model):
+        return
     saved = latest_run(download)
     assert saved is not None
     if notice := export_checkpoint(saved, download.model):

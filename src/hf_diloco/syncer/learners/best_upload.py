@@ -31,15 +31,12 @@ from hf_diloco.storage.files import RETRY_SECONDS, NotWrittenError, lacks_room
 from hf_diloco.storage.global_model.auxiliary import of_model
 from hf_diloco.storage.global_model.initialization import InitialModel
 from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.saved_run import SavedRun
 from hf_diloco.storage.tape import Tape
-from hf_diloco.storage.uploaded_model import UploadedModel
+from hf_diloco.storage.uploaded_model import UPLOADED, UploadedModel
 from hf_diloco.syncer.history.pending_writes import PendingWrites, Write
 from hf_diloco.syncer.status.offers import has_evaluated_weights
 
 logger = logging.getLogger(__name__)
-
-UPLOADED = "uploaded"  # This names the directory, and begins the digest by which learners ask for the model.
 
 
 def upload_digest(score: ScriptScore) -> str:
@@ -59,17 +56,6 @@ class _Transfer:
     missing: set[str]
     unstored: dict[str, Tensor] | None = None  # This part waits for room.
     retry_at: float = 0.0
-
-
-@dataclass(frozen=True)
-class _UploadedRun(SavedRun):
-    """A checkpoint whose model is replaced. In an export, auxiliary tensors take precedence over the fragments."""
-
-    uploaded: dict[str, Tensor]
-
-    @property
-    def auxiliary_tensors(self) -> dict[str, Tensor]:
-        return self._auxiliary("constants") | self.uploaded
 
 
 class BestUpload:
@@ -131,10 +117,6 @@ class BestUpload:
         if not any(offer.is_uploaded for offer in self._catalog.offers):
             self._catalog.set_uploaded(None)
             self._files.delete()
-
-    def applied_to(self, saved: SavedRun) -> SavedRun:
-        """Return a checkpoint of the run with the uploaded model in place of its own."""
-        return _UploadedRun(saved.checkpoint, saved.run_spec, saved.facts, self._files.tensors())
 
     def _begin(self, learner_id: int, score: ms.Score | None) -> tuple[str, ...]:
         """Begin to take an offered model, and return the names of its tensors. Return none if it is not needed."""

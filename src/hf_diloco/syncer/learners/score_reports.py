@@ -20,8 +20,9 @@ from hf_diloco.storage import events
 from hf_diloco.storage.catalog.catalog import Catalog, Offer
 from hf_diloco.storage.catalog.scores import CurrentStage, ScriptScore
 from hf_diloco.storage.tape import Tape
+from hf_diloco.storage.uploaded_model import UPLOADED
 from hf_diloco.syncer.export.best_parts import read_part
-from hf_diloco.syncer.learners.best_upload import UPLOADED, upload_digest
+from hf_diloco.syncer.learners.best_upload import upload_digest
 from hf_diloco.syncer.status.offers import has_evaluated_weights, kept_model
 from hf_diloco.syncer.status.scores import describe_best
 
