@@ -21,6 +21,6 @@ def test_pruning_keeps_checkpoint_saved_after_rollback(tmp_path):
     directory.journal.mkdir()
     for step in (7, 6):
         (directory.journal / f"step-{step:08d}").touch()
-        storage.save(sm.Save(step, 0, False, StepScale()), state, config)
+        storage.save(sm.Save(step, 0, False, StepScale()), state, config, directory.checkpoints / "step-00000000")
     assert list(checkpoints_by_step(directory.checkpoints)) == [6]
     assert 6 in checkpoints_by_step(directory.journal)
