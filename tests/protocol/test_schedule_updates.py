@@ -61,6 +61,17 @@ def test_schedule_of_a_checkpoint_holds_while_others_may_bring_theirs(seconds, o
     assert schedules.review(0, at(0.4), seconds).schedule.progress == expected
 
 
+@pytest.mark.parametrize("progress", [0.3, 0.4, 0.5])
+def test_learner_keeps_its_estimate_of_the_speed_until_all_have_reported_to_a_new_syncer(progress):
+    members, schedules = start()
+    add_learners(members, 1, 1)
+    members[1].steps = 0
+    members.refresh(0.0)
+    schedules.join(0, replace(HELLO, schedule=(at(0.4), 1)), Schedule(), at(0.3))
+    schedule = schedules.review(0, Schedule(progress=progress, progress_per_step=0.005), 0.0).schedule
+    assert (schedule.progress, schedule.progress_per_step) == (max(progress, 0.4), 0.02)
+
+
 def test_weight_decay_follows_the_working_learners():
     members, schedules = start()
     add_learners(members, 1, 1, 2, 2, 50)

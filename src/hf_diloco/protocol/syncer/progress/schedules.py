@@ -127,6 +127,8 @@ class Schedules:
         # report, but that of an absent learner must not count, because it may have stopped. A new process has only
         # been given a guess of that speed.
         awaits_reports = self._members.awaits_reports
+        if awaits_reports and learner.has_reconnected:
+            run = run._replace(progress_per_step=max(run.progress_per_step, held.progress_per_step))
         if run.progress < held.progress and awaits_reports and learner.has_reconnected:
             run, is_waiting = held, False
         elif run.progress < held.progress and (
