@@ -13,6 +13,7 @@ from hf_diloco.data.leases.bookmark import read_bookmark
 from hf_diloco.data.leases.catalog import Component, digest_of
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import FILE_SIZE, FileOrder, FileWant, StepData, file_key
+from hf_diloco.protocol.learner.state import LearnerState
 from hf_diloco.storage.migrations.streams import in_keys_of_run, missing_key_versions
 
 pytestmark = pytest.mark.fast
@@ -63,6 +64,15 @@ def test_each_example_is_read_once_per_epoch_in_a_new_order():
     orders = [[lease.key for lease in leases if lease.epoch == epoch][:10] for epoch in range(2)]
     assert orders[0] != orders[1]
     assert list(map(file_key, FILES))[:10] not in orders
+
+
+def test_slow_learner_returns_the_windows_that_it_would_not_reach_before_the_run_ends(monkeypatch):
+    # This world measures no progress, so the learners cannot estimate their remaining steps.
+    monkeypatch.setattr(LearnerState, "steps_left", 1)
+    files = {f"file-{number}": 60 for number in range(6)}
+    _, first, second = finish(make_world(files, total_steps=160, speeds=(0.25, 4.0)))
+    assert second
+    assert len(examples_of(files) - first) <= BATCH
 
 
 def check_random_faults(seed):

@@ -34,7 +34,7 @@ REVERTS = {
     ),
     "a loop that lags takes no empty steps until the run has ended": (
         Edit("integrations/loop/empty_steps/pace.py", "MAX_EMPTY_STEPS = 100", "MAX_EMPTY_STEPS = 0"),
-        {"a loop cannot divide the steps that it counts": "pace:"},
+        {"a loop that keeps its batch needs empty steps": "pace:"},
     ),
     "a Trainer that lags takes no empty steps until the run has ended": (
         Edit("integrations/trainer/steps.py", "position.run_step - (step + 1) > TOLERATED_STEPS", "False"),

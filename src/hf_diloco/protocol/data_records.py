@@ -156,6 +156,7 @@ class FileWant(NamedTuple):
     held: Spans = ()  # what it holds now
     preprocess_seconds: float = 0.0  # that the reader takes for an example; 0 until one of the learner's files ends
     train_seconds: float = 0.0  # that the learner takes for an example
+    max_examples: int = UNLIMITED  # that it expects to read until the run ends
 
 
 class FileEnd(NamedTuple):

@@ -7,6 +7,9 @@ each of its readers the preprocessing of the whole file. The next epoch starts w
 There is one exception. A reader that joins a file first preprocesses and discards all that precedes its window, while
 all ranks of its learner wait. If that takes long and little of the epoch is left, it starts the next epoch instead, and
 the remaining files are finished by their present readers. No reader gets more than one epoch ahead in this way.
+
+Once another reader has started the next epoch, a reader returns what it would not reach before the run ends. The first
+windows of a slow machine would otherwise stay unread while the others repeat examples.
 """
 
 import math
@@ -15,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 
-from hf_diloco.core.spans import SpanQueue, Spans, SpanSet, size_of
+from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
 from hf_diloco.data.leases.catalog import Catalog, split_by_file
 from hf_diloco.protocol.data_records import FILE_SIZE, FileWant, Lease, base_of
 
@@ -39,6 +42,7 @@ class FileSupply:
 
     Attributes:
         starts_pass_early: Whether a reader was sent to the next epoch to avoid a wait.
+        revoked: The positions that readers should return.
     """
 
     def __init__(
@@ -51,6 +55,7 @@ class FileSupply:
         num_readers: int,
     ) -> None:
         self.starts_pass_early = False
+        self.revoked: list[Span] = []
         self._catalog = catalog
         self._free = free
         self._num_followers = num_followers
@@ -58,6 +63,11 @@ class FileSupply:
         self._unreadable = unreadable
         self._num_readers = num_readers
         self._searched_until = 0  # every file with free positions before this one has a follower
+
+    @property
+    def first_free(self) -> int | None:
+        """The earliest position that may be leased, if there is one."""
+        return self._free.first_from(0)
 
     def serve(self, want: FileWant, followed: Followed) -> list[Lease]:
         """Lease windows until a reader holds what it wants, and update the files that it follows."""
@@ -76,6 +86,18 @@ class FileSupply:
             if not new or num_held.total() >= want.num_examples:
                 break
         self._num_followers.update(followed.keys())
+        return leases
+
+    def serve_last(self, want: FileWant, followed: Followed) -> list[Lease]:
+        """Leave a reader only the examples that it can still train, and let others continue its files."""
+        held = list(split_by_file(want.held))
+        if sum(self._num_expected((span,)) for span in held) > want.max_examples:
+            num_kept = math.ceil(want.max_examples / len(held))
+            self.revoked += [(start + num_kept, stop) for start, stop in held if start + num_kept < stop]
+        num_examples = min(want.num_examples, math.ceil(want.max_examples / 2))  # It may be given twice as many.
+        leases = self.serve(want._replace(num_examples=num_examples), followed)
+        self._num_followers.subtract(followed.keys())
+        followed.clear()
         return leases
 
     def ahead(self, base: int, position: int) -> Spans:

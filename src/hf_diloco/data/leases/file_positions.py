@@ -72,6 +72,7 @@ class FilePositions(PositionMap):
         others = {who: set(own) for who, own in bases.items() if who != learner_id}
         leases: list[Lease] = []
         spare: list[Spare] = []
+        revoked: list[Span] = []
         starts_pass_early = False
         num_readers = len({(who, index) for who in demand.readers for index, _ in self._followed.get(who, ())})
         for source, number in enumerate(reader.components):
@@ -79,6 +80,7 @@ class FilePositions(PositionMap):
             unreadable = partial(self._close_unreadable, demand)
             supply = FileSupply(self._catalog, free, num_followers, self._lengths[number], unreadable, num_readers)
             leases += self._windows(supply, demand, source)
+            revoked += supply.revoked
             starts_pass_early |= supply.starts_pass_early
             spare += self._spare_windows(supply, learner_id, source, others)
             spare += (Spare(lease._replace(component=source)) for lease in self._spare_files(supply, demand))
@@ -86,7 +88,7 @@ class FilePositions(PositionMap):
         files = "" if learner_id in self._has_files else write_files(self.data)
         self._has_files.add(learner_id)
         bookmark = write_position(self.data) if files or request.wants_bookmark else ""
-        return Offer(tuple(leases), tuple(spare), is_scarce, bookmark, files, starts_pass_early)
+        return Offer(tuple(leases), tuple(spare), is_scarce, bookmark, files, starts_pass_early, tuple(revoked))
 
     def free(self, reader: Reader, taken: SpanSet) -> list[Span]:
         return self._free_within((0, len(self._catalog.components) * COMPONENT_SIZE), reader, taken)
@@ -157,8 +159,18 @@ class FilePositions(PositionMap):
             yield from self._trial_leases(positions.common(demand.trial(False)), wants[0], reader)
         for want in wants:
             followed = self._followed[demand.learner_id].setdefault((want.reader, source), {})
-            for lease in supply.serve(want._replace(held=tuple(positions.common(want.held))), followed):
+            held = tuple(positions.common(want.held))
+            is_ending = want.max_examples < max(2 * want.num_examples, size_of(held))
+            first = held[0][0] if held else supply.first_free
+            is_overtaken = is_ending and first is not None and self._is_overtaken(first, positions, demand)
+            serve = supply.serve_last if is_overtaken else supply.serve
+            for lease in serve(want._replace(held=held), followed):
                 yield _addressed(lease, want)
+
+    def _is_overtaken(self, position: int, source: SpanSet, demand: Demand) -> bool:
+        """Return whether another learner holds a later epoch of a source than that of a position."""
+        later = [(self._catalog.epoch_stop(position), source.stop)]
+        return any(other.held.common(later) for who, other in demand.readers.items() if who != demand.learner_id)
 
     def _spare_windows(
         self, supply: FileSupply, learner_id: int, source: int, others: Mapping[int, set[int]]

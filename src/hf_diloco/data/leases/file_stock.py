@@ -140,9 +140,11 @@ class FileStock(Stock):
         lead_steps = self._lead_steps(outlook)
         num_examples = lead_steps * self.step_size / self._files.num_readers + self._files.num_prefetched
         num_open = min(1 + self._num_steps // _STEPS_PER_OPENING, self._max_open)
+        max_examples = outlook.steps_left * self.step_size / self._files.num_readers + self._files.num_prefetched
         wants = []
         for need, holding in self._holdings.items():
-            holding.num_wanted = math.ceil(num_examples * self._num_read[need.source] / sum(self._num_read))
+            share = self._num_read[need.source] / sum(self._num_read)
+            holding.num_wanted = math.ceil(num_examples * share)
             # One file waits for the next that ends, and as many more as have ended recently.
             num_files = num_open + max(sum(step > self._num_steps - lead_steps for step in holding.ended_at), 1)
             want = FileWant(
@@ -154,6 +156,7 @@ class FileStock(Stock):
                 held=tuple(holding.held),
                 preprocess_seconds=self._preprocess_seconds[need.source] / max(self._num_preprocessed[need.source], 1),
                 train_seconds=outlook.step_seconds / self.step_size,
+                max_examples=math.ceil(max_examples * share),
             )
             wants.append(want)
         ends = tuple(end.position for end in self._ends if not end.is_error)

@@ -202,7 +202,8 @@ class DataLedger:
             request = replace(request, num_wanted=int(num_allowed))
         demand = Demand(learner_id, request, peers, taken, lambda is_last: self._trial(learner_id, is_last=is_last))
         offer = Offer((), (), is_scarce=True) if is_set_aside else self._maps[reader.dataset].offer(demand)
-        offer = offer._replace(is_scarce=offer.is_scarce or is_limited or not num_allowed)
+        is_scarce = offer.is_scarce or is_limited or not num_allowed
+        offer = offer._replace(is_scarce=is_scarce, revoked=revoked + offer.revoked)
         for lease in offer.leases:
             reader.held.add(lease.spans)
             taken.add(lease.spans)
@@ -217,7 +218,6 @@ class DataLedger:
             progress=self._maps[reader.dataset].progress(taken, pending.values()),
             num_resolved=reader.num_records - len(reader.unmerged),
             is_complete=not unfinished,
-            revoked=revoked,
             watched=data.quarantine.announced(reader.held),
             bad_batches=skipping.bad_batches(data, request.num_bad_batches),
             **offer._asdict(),

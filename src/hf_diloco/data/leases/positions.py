@@ -33,6 +33,7 @@ class Offer(NamedTuple):
     bookmark: str = ""
     bookmark_files: str = ""
     starts_pass_early: bool = False
+    revoked: Spans = ()
 
 
 class PositionMap(ABC):
