@@ -90,7 +90,6 @@ class WorkDone(NamedTuple):
 
     Attributes:
         step_examples: By learner, the examples of one of its steps, if the length depends on them.
-        drift_steps: How far ``global_step`` is ahead of every learner's own steps, if the length depends on that.
     """
 
     global_step: int = 0
@@ -98,7 +97,6 @@ class WorkDone(NamedTuple):
     examples: Count = Count()
     data: DataRead = DataRead()
     step_examples: Mapping[int, float] = {}
-    drift_steps: int = 0
 
 
 @dataclass(frozen=True)
@@ -137,11 +135,6 @@ class RunLength(ABC):
     def completion(self, done: WorkDone, last_step: int) -> float:
         """Return the share of the run that is complete, now that a learner has finished at global ``last_step``."""
         return self.share(done)
-
-    @property
-    def max_share_per_step(self) -> float:
-        """The most by which the run advances in one global step."""
-        return math.inf
 
     def combined(self, shares: Iterable[float]) -> float:
         """Return how far learners advance the run together, given how far each would advance it alone."""
@@ -217,31 +210,6 @@ class RecipeSteps(RunLength):
 
     def share_of_step(self, done: WorkDone, num_tokens: float, num_examples: float) -> float:
         return num_examples / self.batch_size / self.amount
-
-
-@dataclass(frozen=True)
-class LoopSteps(RecipeSteps):
-    """The steps of a recipe that the run counts by its fastest learner, as it began with loops without empty steps.
-
-    Learners that cannot divide their steps any further train more examples than the recipe.
-    """
-
-    @property
-    def max_share_per_step(self) -> float:
-        return 1 / self.amount
-
-    def reached(self, done: WorkDone) -> float:
-        # A run that begins from a checkpoint has no global step until its model has arrived.
-        own_steps = done.global_step - done.drift_steps if done.global_step else self.first_step
-        return min(super().reached(done), own_steps)
-
-    def completion(self, done: WorkDone, last_step: int) -> float:
-        return self.share(done._replace(global_step=max(done.global_step, last_step), drift_steps=0))
-
-    def position(self, done: WorkDone, extrapolated: Schedule, *, is_paused: bool) -> Schedule:
-        surplus = math.floor(super().reached(done) - self.reached(done))
-        # Each change costs a message to every learner, so only one digit is kept.
-        return extrapolated._replace(surplus_steps=float(f"{surplus:.1g}"))
 
 
 @dataclass(frozen=True)

@@ -31,6 +31,7 @@ class RecipeBatch(NamedTuple):
         count_varies: The recipe changes its accumulation over time, so that of a later learner says nothing about it.
         is_whole: The user has stated ``size`` with all accumulation, so it is never multiplied.
         fails_on_parts: The script has failed on a part of its device batch, so all learners keep theirs whole.
+        may_have_surplus: Like ``steps_per_token``, set only until the position of a converted run is found.
     """
 
     size: int
@@ -43,6 +44,7 @@ class RecipeBatch(NamedTuple):
     count_varies: bool = False
     is_whole: bool = False
     fails_on_parts: bool = False
+    may_have_surplus: bool = False
 
     @classmethod
     def proposed_by(cls, learner_id: int, step: StepSpec, recipe_learners: int, first_step: float) -> RecipeBatch:

@@ -45,7 +45,6 @@ class StepSpec(NamedTuple):
         num_parts: The batches that it accumulates, or 1 if none of them can be left out.
         is_scalable: Whether the optimizer may be scaled with the combined batch.
         may_shrink: Whether the script lowers its batch when it runs out of memory.
-        takes_all_steps: Whether the script trains in each of its steps, however soon the recipe's examples are trained.
         device_batch: The examples of a batch on one device, or 0 if that is unknown.
         num_by_hand: How many declared steps a loop accumulates by its own count, or 0 until the learner has seen that.
         counts_by_itself: Whether a loop decides when to step, instead of ``accelerator.accumulate``.
@@ -58,7 +57,7 @@ class StepSpec(NamedTuple):
     num_parts: int = 1
     is_scalable: bool = False
     may_shrink: bool = False
-    takes_all_steps: bool = False
+    unused: bool = False  # Runs store these fields by position, so the later ones must keep their place.
     device_batch: int = 0
     num_by_hand: int = 1
     counts_by_itself: bool = False
@@ -119,7 +118,7 @@ class Schedule(NamedTuple):
     # The learner counts its examples by these sizes. See protocol/learner/step_examples.py.
     recipe_batch: float = 0.0
     step_examples: float = 0.0  # A whole step of its script has this many.
-    surplus_steps: float = 0.0  # The examples of this many steps of the recipe are trained beyond `progress`.
+    vacant: float = 0.0  # like `unused` above
     # This limits a rate that the script sets itself. See learner/optimizer/script_rate.py.
     rate_limit: float = NO_RATE_LIMIT
     damping_factor: float = 1.0  # This is the part of `rate_factor` that the syncer makes up for.

@@ -12,7 +12,7 @@ from hf_diloco.core.fragments import FragmentLayout, Shape, most_fragments
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict, with_given
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
-from hf_diloco.protocol.length import Epochs, LoopSteps, RecipeSteps, RunLength, Steps, Tokens, Unit
+from hf_diloco.protocol.length import Epochs, RecipeSteps, RunLength, Steps, Tokens, Unit
 from hf_diloco.protocol.link_meter import probe_bytes
 from hf_diloco.protocol.messages import Hello, Welcome
 from hf_diloco.protocol.recipe_batch import RecipeBatch
@@ -110,8 +110,7 @@ class RunSpec:
         # Learners that count the epochs of their own shards share the work already.
         counts_own_epochs = self.hello.steps_from_epochs and self.hello.data is None
         if self.config.total_steps and not counts_own_epochs:
-            kind = LoopSteps if self.hello.step.takes_all_steps else RecipeSteps
-            return kind(self.config.total_steps, self.recipe.counted_size, self.recipe.first_step)
+            return RecipeSteps(self.config.total_steps, self.recipe.counted_size, self.recipe.first_step)
         return Steps(self.last_step)
 
     @property

@@ -3,7 +3,6 @@
 import pytest
 
 from hf_diloco.integrations.loop.budget import MAX_SHARE, StepBudget
-from hf_diloco.protocol.length import Count, LoopSteps, WorkDone
 from hf_diloco.protocol.schedule import Schedule
 
 pytestmark = pytest.mark.fast
@@ -12,9 +11,8 @@ NUM_STEPS = 200
 HALF = Schedule(batch_share=0.5, recipe_steps=NUM_STEPS)
 
 
-def schedule_at(step, num_trained):
-    length, done = LoopSteps(NUM_STEPS, 1), WorkDone(global_step=step, examples=Count(num_trained))
-    return length.position(done, HALF._replace(progress=length.share(done)), is_paused=False)
+def schedule_at(num_trained):
+    return HALF._replace(progress=min(num_trained / NUM_STEPS, 1))
 
 
 @pytest.mark.parametrize("num_lost", [0, 16])
@@ -23,9 +21,7 @@ def test_examples_end_with_the_last_step_although_speeds_are_misjudged_and_work_
     num_trained = 0
     for step in range(NUM_STEPS):
         num_trained -= num_lost * (step == 170)
-        num_trained += StepBudget(NUM_STEPS, step).share_until_last_step(schedule_at(step, num_trained)) * (
-            1 + others_speed
-        )
+        num_trained += StepBudget(NUM_STEPS, step).share_until_last_step(schedule_at(num_trained)) * (1 + others_speed)
     assert num_trained == pytest.approx(NUM_STEPS, abs=2)
 
 
@@ -61,7 +57,7 @@ def test_run_by_epochs_leaves_steps_for_work_that_is_lost_at_its_end():
 @pytest.mark.parametrize(("lag", "is_awaited"), [(0, False), (10, True), (11, False)])
 def test_only_a_loop_that_is_nearly_in_step_aims_for_its_own_last_step(lag, is_awaited):
     assert StepBudget(NUM_STEPS, NUM_STEPS - lag).is_nearly_spent == is_awaited
-    assert (StepBudget(NUM_STEPS, 100 - lag).share_until_last_step(schedule_at(100, 100)) < 0.5) == is_awaited
+    assert (StepBudget(NUM_STEPS, 100 - lag).share_until_last_step(schedule_at(100)) < 0.5) == is_awaited
 
 
 def test_reserve_allows_for_a_script_that_resumes_at_the_first_step_of_an_epoch():

@@ -2,13 +2,16 @@
 
 from dataclasses import replace
 
+import msgspec
 import pytest
 from support.stored_runs import unpack
 from test_distributed_data import batches, learner, reads, table
 
 from hf_diloco.cli.commands.branch import branch
 from hf_diloco.errors import ConfigError, DiLoCoWarning
+from hf_diloco.storage.migrations.recipe import mark_surplus
 from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import latest_run, read_history
 from hf_diloco.syncer.history.recipe_position import stored_recipe_position
 from hf_diloco.syncer.monitoring.formatting import steps
@@ -85,3 +88,17 @@ def test_run_of_format_7_has_the_step_of_the_examples_that_it_trained(tmp_path):
     facts = replace(saved.facts, accounts=[], workload=saved.facts.workload._replace(num_steps=0))
     position = stored_recipe_position(replace(saved, run_spec=run_spec, facts=facts), read_history(directory.tape))
     assert round(position) == expected
+
+
+@pytest.mark.parametrize("was_loop", [False, True])
+def test_loop_of_format_14_keeps_its_step_although_it_has_trained_more_examples(tmp_path, was_loop):
+    directory = RunDirectory(unpack("a60f3a6", "steps-killed", tmp_path), create=False)
+    saved = latest_run(directory)
+    history = replace(saved.history_in(directory), recipe=None)
+    last_step = history.merges[-1].version.outer_step
+    terms = msgspec.json.decode(msgspec.json.encode(saved.run_spec.to_dict()))
+    terms["hello"]["step"][4] = was_loop
+    terms["recipe"][1] += 100  # as if it had trained the examples of this many more steps
+    mark_surplus({"terms": terms})
+    position = stored_recipe_position(replace(saved, run_spec=RunSpec.from_dict(terms)), history)
+    assert position == pytest.approx(last_step) if was_loop else position > 100

@@ -72,7 +72,7 @@ class StepBudget:
         num_left = self.num_left if self.num_left <= num_run_steps + self._num_tolerated else num_run_steps
         # Such a loop has steps to spare, which serve as its reserve.
         num_wanted_ahead = self._num_ahead(schedule)
-        num_ahead = max(schedule.surplus_steps, min(self.num_left - num_left, num_wanted_ahead))
+        num_ahead = min(self.num_left - num_left, num_wanted_ahead)
         num_missing = num_run_steps - num_left + num_wanted_ahead - num_ahead
         # A learner that has always trained alone keeps the steps of plain training. One whose peers have just finished
         # also gets the whole batch, but must not delay the end with it.

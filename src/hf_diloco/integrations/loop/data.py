@@ -32,8 +32,7 @@ class LoopData:
 
     If the run length is set in epochs, a pass covers this learner's share of one epoch, and ``len(dataloader)``
     describes that share. If it is set in steps, a pass keeps its length, so that the script reaches its planned steps.
-    A stream without a length ends each pass when the run has read all of it, as it does under DDP. If the run
-    trains more examples than its recipe, the pass continues until the step at which the recipe would end it.
+    A stream without a length ends each pass when the run has read all of it, as it does under DDP.
 
     Batches that are fetched at the start of a pass but not trained on are yielded again later. As a result, no data is
     lost if a script inspects a batch before training, or skips batches when it resumes from a checkpoint.
@@ -68,7 +67,6 @@ class LoopData:
         self._has_stepped = False  # since the last batch
         self._is_in_pass = False
         self._has_completed_pass = False  # The loop has read the latest pass to its end.
-        self._pass_end_step: float | None = None
         self._has_checked_reads = False
 
     @property
@@ -146,7 +144,6 @@ class LoopData:
         self._put_back()
         self._is_probing = self._is_in_pass = True
         self._has_completed_pass = False
-        self._pass_end_step = None
         self._loader.begin()
         try:
             number = num_skipped
@@ -157,7 +154,7 @@ class LoopData:
                 if self._ends_with_stream and batch.epoch > self.epoch:
                     if number == num_skipped + 1:
                         self.epoch = batch.epoch
-                    elif self._reaches_stream_end():  # another learner has read the end of the stream
+                    else:  # another learner has read the end of the stream
                         self._returned.appendleft(batch)
                         self._has_completed_pass = True
                         return
@@ -237,19 +234,8 @@ class LoopData:
         if self._member.position.is_by_epochs:
             return self.is_at_break
         if self._ends_with_stream:
-            return self.is_at_break and self._feed.next_epoch > self.epoch and self._reaches_stream_end()
+            return self.is_at_break and self._feed.next_epoch > self.epoch
         return number >= len(self._loader)
-
-    def _reaches_stream_end(self) -> bool:
-        """Record that the run has read the whole stream, and return whether its recipe would have done so too.
-
-        A loop that ended its passes sooner could run out of them before its last step.
-        """
-        schedule = self._member.learner.schedule
-        recipe_step = schedule.progress * schedule.recipe_steps
-        if self._pass_end_step is None:
-            self._pass_end_step = recipe_step + schedule.surplus_steps
-        return recipe_step >= self._pass_end_step
 
     def _ends_pass(self, is_last: bool, number: int) -> bool:
         if not self._member.position.is_by_epochs:

@@ -13,7 +13,7 @@ import msgspec
 
 from hf_diloco.storage.migrations.bad_rows import count_skipped_rows
 from hf_diloco.storage.migrations.chain import FIRST_FORMAT, Record, Step, migrate
-from hf_diloco.storage.migrations.recipe import add_recipe, set_recipe_learners, store_batch_of_recipe
+from hf_diloco.storage.migrations.recipe import add_recipe, mark_surplus, set_recipe_learners, store_batch_of_recipe
 from hf_diloco.storage.migrations.scores import scores_in
 from hf_diloco.storage.migrations.settings import migrate_settings
 from hf_diloco.storage.migrations.streams import convert_file_lists_of_checkpoint, keep_samples_by_source
@@ -120,4 +120,5 @@ STEPS = (
     Step(13, _forget_traits_of_stages),
     Step(13, _count_missed_steps),
     Step(13, add_recipe),
+    Step(14, mark_surplus),
 )

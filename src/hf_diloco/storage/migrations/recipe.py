@@ -1,7 +1,10 @@
-"""Gives a recipe to a run that has none.
+"""Gives a recipe to a run that has none, and a position in it to a run that did not count its examples.
 
 Up to format 13, each learner could add its whole batch to every step. That is a recipe for as many learners as the run
 has had, whose step is the global step. The run thus keeps its learning rate, its schedule and its remaining examples.
+
+Up to format 14, a run by steps that began with an unedited loop ended with the count of its fastest learner, even if it
+had trained more examples than its recipe by then. Such a run keeps its step, and counts its examples from there.
 """
 
 import math
@@ -10,11 +13,14 @@ import statistics
 import msgspec
 
 from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import StepSpec
 from hf_diloco.storage.migrations.chain import Record
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.run_totals import Workload
+
+_TAKES_ALL_STEPS = 4  # the position of that field in a stored `StepSpec`
 
 
 def add_recipe(meta: Record) -> None:
@@ -54,6 +60,22 @@ def with_position(
     num_steps = num_tokens * recipe.steps_per_token or _steps_without_ratio(run_spec, last_step, work)
     first_step = recipe.first_step + num_steps - num_examples / recipe.counted_size
     return recipe._replace(first_step=first_step, is_settled=recipe.is_known and num_steps > 0, steps_per_token=None)
+
+
+def mark_surplus(meta: Record) -> None:
+    """Mark a run that has counted the steps of a loop. Its journal may add to the surplus, which is left out later."""
+    terms = meta["terms"]
+    step = terms["hello"].get("step") or []
+    if len(step) > _TAKES_ALL_STEPS and step[_TAKES_ALL_STEPS]:
+        step[_TAKES_ALL_STEPS] = False
+        terms["recipe"] = list(RecipeBatch(*terms["recipe"])._replace(may_have_surplus=True))
+
+
+def without_surplus(recipe: RecipeBatch, run_spec: RunSpec, last_step: int, num_examples: float) -> RecipeBatch:
+    """Leave out the examples that a marked run has trained beyond its steps, so that its schedule continues."""
+    if run_spec.recipe.may_have_surplus and run_spec.length.unit is Unit.RECIPE_STEPS and last_step:
+        recipe = recipe._replace(first_step=min(recipe.first_step, last_step - num_examples / recipe.counted_size))
+    return recipe._replace(may_have_surplus=False)
 
 
 def _steps_without_ratio(run_spec: RunSpec, last_step: int, workload: Workload | None) -> float:

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from hf_diloco.protocol.length import Count, WorkDone
 from hf_diloco.protocol.recipe_batch import RecipeBatch
-from hf_diloco.storage.migrations.recipe import with_position
+from hf_diloco.storage.migrations.recipe import with_position, without_surplus
 from hf_diloco.storage.saved_run import History, SavedRun
 from hf_diloco.syncer.status.accounting import Ledger
 
@@ -13,9 +13,10 @@ def stored_recipe(saved: SavedRun, history: History, ledger: Ledger) -> RecipeBa
     """Return the batch of a run's recipe. ``ledger`` holds the counts of ``saved`` and ``history``."""
     recipe = history.recipe or saved.run_spec.recipe
     last_step = history.merges[-1].version.outer_step if history.merges else saved.facts.outer_step
-    return with_position(
+    recipe = with_position(
         recipe, saved.run_spec, last_step, ledger.tokens_merged, ledger.examples_merged, ledger.workload
     )
+    return without_surplus(recipe, saved.run_spec, last_step, ledger.examples_merged)
 
 
 def stored_recipe_position(saved: SavedRun, history: History) -> float:

@@ -2,14 +2,13 @@
 
 import math
 
-from hf_diloco.protocol.length import CATCH_UP_FACTOR, Count, LoopSteps, Unit, WorkDone
+from hf_diloco.protocol.length import CATCH_UP_FACTOR, Count, Unit, WorkDone
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.saved_work import Work
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.ending.stages import RunPhase
 from hf_diloco.protocol.syncer.membership.member_states import Connection
 from hf_diloco.protocol.syncer.membership.members import Member
-from hf_diloco.protocol.syncer.progress.clock_drift import ClockDrift
 from hf_diloco.protocol.syncer.progress.recipe import Recipe
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.protocol.syncer.view import RoundsView
@@ -34,7 +33,6 @@ class Measure:
         # By learner, how fast it advances the run, and the list of working learners that this was computed for.
         self._speeds: dict[int, float] = {}
         self._working: list[Member] | None = None
-        self.drift = ClockDrift(rounds.members)
         self.count(now)
         # The work of an earlier syncer counts in full, and the limits grow from there.
         self.advance(Work())
@@ -57,7 +55,6 @@ class Measure:
                 examples=done.examples.with_pending({one.learner_id: one.examples_pending for one in accounts}),
                 data=self._data.read(self._view, now),
                 step_examples={**done.step_examples, **{who: self._step_examples(who) for who in learner_ids}},
-                drift_steps=self.drift.num_steps if self._view.phase is RunPhase.TRAINING else 0,
             )
         )
 
@@ -82,12 +79,6 @@ class Measure:
         examples = recorded.examples._replace(limit=_raised_limit(done.examples, work.examples))
         self._record(recorded._replace(tokens=tokens, examples=examples))
 
-    def follow_steps(self, member: Member) -> None:
-        """Count the steps that a learner has reported, if the run lasts until a script has taken all of its own."""
-        if isinstance(self._workload.length, LoopSteps):
-            self.drift.record(member, self._view.outer_step)
-            self._record(self._workload.recorded._replace(drift_steps=self.drift.num_steps))
-
     def _record(self, done: WorkDone) -> None:
         self._rounds.record_work(self._run_spec.length, done, self._run_spec.last_step)
 
@@ -100,8 +91,7 @@ class Measure:
         )
         position = length.position(done, extrapolated, is_paused=is_paused)
         if length.unit is Unit.RECIPE_STEPS and not position.progress_per_step:
-            per_step = min(self._recipe.growth / length.amount, length.max_share_per_step)
-            position = position._replace(progress_per_step=per_step)
+            position = position._replace(progress_per_step=self._recipe.growth / length.amount)
         return position._replace(recipe_steps=self._recipe_steps(self._run_spec.recipe))
 
     def _share_during_step(self, member: Member) -> float:
@@ -111,11 +101,10 @@ class Measure:
         is_cautious = member.steps < 2 or len(self._workload.recorded.data.shares_left) > 1
         if not is_cautious:
             return self._share_per_second(member) * member.step_seconds * self._step_time_factor(member)
-        share = sum(
+        return sum(
             self._workload.share_of_step(one) * min(member.step_seconds / one.step_seconds, 1)
             for one in self._view.members.working
         )
-        return min(share, self._workload.length.max_share_per_step)
 
     def _share_per_second(self, reporter: Member) -> float:
         """Return the speed of the run. All learners are visited only after a step, a merge or a change of role."""

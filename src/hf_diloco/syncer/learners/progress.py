@@ -104,7 +104,6 @@ class SharedProgress:
             self._tape.record(events.Scheduled(learner_id=learner_id, schedule=schedule, at_step=at_step))
         adaptation = admission.adaptation._replace(stretch=stretch_of(self._run_spec, hello))
         self.recipe.join(learner_id, hello.step, hello.schedule[0] if hello.schedule else None)
-        self.measure.drift.forget(learner_id)
         self.measure.count(now)
         position = self.measure.position(None)
         saved = hello.saved_work if hello.continues_checkpoint else None
@@ -224,7 +223,6 @@ class SharedProgress:
         member = self._view.members[learner_id]
         self._reviewed_at = now
         self.rate_limit.record(learner_id, report.rate_offer)
-        self.measure.follow_steps(member)
         if report.step is not None and report.steps:
             self._observe(learner_id, report.step)
         self._count(learner_id, Work(report.steps, report.tokens, report.examples))

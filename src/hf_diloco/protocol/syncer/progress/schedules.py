@@ -190,7 +190,6 @@ class Schedules:
             progress_per_step=run.progress_per_step,
             num_datasets=run.num_datasets,
             recipe_steps=run.recipe_steps,
-            surplus_steps=run.surplus_steps,
             rate_limit=self.rate_limit.value,
             are_rates_behind=float(self.rate_limit.are_all_behind),
             rate_factor=adaptation.rate_factor * config.lr_scale * damping_factor,
