@@ -17,7 +17,7 @@ from transformers import default_data_collator, get_scheduler
 
 from hf_diloco import DiLoCo, DiLoCoPlugin
 from hf_diloco.integrations.loop.empty_steps.counting import LoopCount
-from hf_diloco.integrations.loop.empty_steps.pace import LoopBudget, Pace
+from hf_diloco.protocol.learner.step_budget import Pace, StepBudget
 
 
 def accelerator_of(kind: str) -> Accelerator:
@@ -43,7 +43,7 @@ def pretend_to_lag() -> None:
     """Make the loop take two empty steps after each one that trains, until it has counted the steps of its epoch."""
     Pace.num_due = lambda *_: 2
     LoopCount.may_lag = lambda _: True
-    LoopBudget.share_with_reserve = lambda *_: 1.0
+    StepBudget.share_with_reserve = lambda *_: 1.0
 
 
 def main() -> None:

@@ -29,15 +29,15 @@ REVERTS = {
         {"the first attempt runs out of memory": "too many examples:"},
     ),
     "a loop's share ignores its own count of steps": (
-        Edit("integrations/loop/budget.py", "if num_left <= 0:", "if True:"),
+        Edit("protocol/learner/step_budget.py", "if num_left <= 0:", "if True:"),
         {"a loop with a break loses its partner": "examples:"},
     ),
     "a loop that lags takes no empty steps until the run has ended": (
-        Edit("integrations/loop/empty_steps/pace.py", "MAX_EMPTY_STEPS = 100", "MAX_EMPTY_STEPS = 0"),
+        Edit("integrations/loop/empty_steps/counting.py", "- 1, MAX_EMPTY_STEPS)", "- 1, 0)"),
         {"a loop that keeps its batch needs empty steps": "pace:"},
     ),
     "a Trainer that lags takes no empty steps until the run has ended": (
-        Edit("integrations/trainer/steps.py", "position.run_step - (step + 1) > TOLERATED_STEPS", "False"),
+        Edit("protocol/learner/script_steps.py", "position.run_step - (step + 1) > TOLERATED_STEPS", "False"),
         {"a slow machine cannot read a long first lease": "curriculum:"},
     ),
     "SFTTrainer divides its loss by the mean number of labels": (

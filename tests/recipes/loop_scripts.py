@@ -1,7 +1,8 @@
 """The usual shapes of an Accelerate loop. Only `explicit` joins the run by itself."""
 
 import math
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
@@ -103,6 +104,15 @@ class _Script:
         self.accelerator.end_training()
 
 
+def _prefetched(loader: Iterable[Any], num_ahead: int) -> Iterator[Any]:
+    queue: deque[Any] = deque()
+    for batch in loader:
+        queue.append(batch)
+        if len(queue) > num_ahead:
+            yield queue.popleft()
+    yield from queue
+
+
 def by_epochs(attempt: Attempt) -> None:
     script = _Script(attempt)
     script.resume()
@@ -134,7 +144,7 @@ def with_break(attempt: Attempt) -> None:
     script = _Script(attempt)
     script.resume()
     for loader in script.remaining_epochs():
-        for batch in loader:
+        for batch in _prefetched(loader, script.recipe.num_prefetched):
             script.train_batch(batch)
             script.count_step()
             if script.step >= script.max_steps:

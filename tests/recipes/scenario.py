@@ -30,6 +30,7 @@ class Recipe:
         token_budget: The most tokens in a batch, or 0 for batches of one size. `batch_size` is then about the mean.
         best_after: The steps in the model with the lowest held-out loss, or 0 if Trainer selects no best model.
         compares_examples: Whether the loss has a term over the whole batch, so that learners must not divide it.
+        num_prefetched: The batches that a loop fetches before it needs them.
     """
 
     shape: Shape
@@ -50,6 +51,7 @@ class Recipe:
     best_after: int = 0
     peak_rate: float = PEAK_RATE
     compares_examples: bool = False
+    num_prefetched: int = 0
 
     @property
     def step_size(self) -> int:

@@ -15,7 +15,7 @@ from fault_simulation.scheduler import scheduler
 from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArguments, trainer_utils
 
 from hf_diloco import recipe_step
-from hf_diloco.integrations.trainer.steps import MAX_LEAD
+from hf_diloco.protocol.learner.script_steps import MAX_LEAD
 from recipes import events, isolation
 from recipes.checks import check_exits
 from recipes.compare import simulate
@@ -90,7 +90,7 @@ def observed_script(attempt: Attempt) -> None:
 
 
 def draw(seed: int) -> Scenario:
-    """Draw a job. Any eight seeds in a row have each event once by steps and once by epochs."""
+    """Draw a job. Any ten seeds in a row have each event once by steps and once by epochs."""
     rng = random.Random(f"{seed} steps")
     is_by_epochs = seed % 2 == 1
     batch_size, accumulation = rng.choice([2, 4, 8]), rng.choice([1, 1, 2, 4])
@@ -138,7 +138,13 @@ def outage(job: Job) -> None:
     job.start_syncer()
 
 
-_EVENTS = {"none": events.none, "late_join": events.late_join, "crash": events.crash, "outage": outage}
+_EVENTS = {
+    "none": events.none,
+    "late_join": events.late_join,
+    "crash": events.crash,
+    "outage": outage,
+    "stop": events.stop,
+}
 
 
 def check_script(job: Job, script: Script, alone: dict[str, list[int]]) -> Iterator[str]:
@@ -162,6 +168,8 @@ def check_script(job: Job, script: Script, alone: dict[str, list[int]]) -> Itera
     if max(seen["lead"], default=0) > MAX_LEAD and job.scenario.event == "none":
         yield f"the count leads the run by {max(seen['lead'])}"
     for kind, interval in {**_INTERVALS, "checkpoint": script.attempt.recipe.save_steps}.items():
+        if kind == "checkpoint" and script.is_interrupted and job.scenario.event == "stop":  # A stop saves one more.
+            seen[kind] = [step for step in seen[kind] if step != ended[-1]]
         if seen[kind] != [step for step in alone[kind] if step in seen[kind]]:
             yield f"each {kind} is at {seen[kind]} instead of {alone[kind]}"
         missing = [step for step in alone[kind] if step in steps[:-1] and step not in seen[kind]]
@@ -173,6 +181,18 @@ def check_script(job: Job, script: Script, alone: dict[str, list[int]]) -> Itera
             yield "the final model is not evaluated"
         if not last.exists() or read_marks(last) != read_marks(job.directory.model):
             yield f"{last.name} is not the final model"
+
+
+def check_stop(job: Job, alone: dict[str, list[int]]) -> Iterator[str]:
+    """Check that the processes of each machine together see every step, and that no evaluation is left out."""
+    for machine in job.scenario.machines:
+        records = [_seen[script.attempt] for script in job.scripts if script.attempt.machine is machine]
+        ended = {step for seen in records for step in seen["end"]}
+        if all(seen["trained"] for seen in records) and (skipped := sorted(set(alone["end"]) - ended)):
+            yield f"the stop skips the steps {skipped}"
+    evaluated = {step for script in job.scripts for step in _seen[script.attempt]["evaluation"]}
+    if skipped := sorted(set(alone["evaluation"]) - evaluated):
+        yield f"the stop skips the evaluations at {skipped}"
 
 
 def _is_needless(kind: str, step: int, interval: int, seen: dict[str, list[int]], num_steps: int) -> bool:
@@ -190,6 +210,8 @@ def check_seed(seed: int) -> list[str]:
         job.wait_until(lambda: not job.running)
         problems.extend(check_exits(job))
         alone = _seen[train_alone(job.scenario.recipe)]
+        if job.scenario.event == "stop":
+            problems.extend(check_stop(job, alone))
         for script in job.scripts:
             problems.extend(f"{script.process.name}: {problem}" for problem in check_script(job, script, alone))
 

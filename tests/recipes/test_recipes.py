@@ -44,6 +44,7 @@ SEEDS = {
 }
 NUM_REMEDY_CASES = 28
 NUM_LOOP_SEEDS = 20
+NUM_DECAY_SEEDS = 10
 
 
 def run_seeds(*seeds: int | str) -> subprocess.CompletedProcess[str]:
@@ -64,6 +65,12 @@ def test_recipes_train_what_they_train_on_one_machine_and_a_seed_repeats():
 def test_loops_take_all_of_their_steps_in_pace_with_the_run():
     result = run_seeds("--loops", f"0:{NUM_LOOP_SEEDS}")
     assert result.stdout.count(" passed: ") == NUM_LOOP_SEEDS, result.stdout + result.stderr
+
+
+@pytest.mark.long
+def test_loops_train_through_their_whole_decay_in_every_kind_of_run():
+    result = run_seeds("--decays", f"0:{NUM_DECAY_SEEDS}")
+    assert result.stdout.count(" passed: ") == NUM_DECAY_SEEDS, result.stdout + result.stderr
 
 
 @pytest.mark.long

@@ -9,7 +9,7 @@ import pytest
 
 from recipes.__main__ import _ENVIRONMENT
 
-NUM_SEEDS = 24
+NUM_SEEDS = 30
 
 
 @pytest.mark.long

@@ -10,8 +10,15 @@ from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoCallback, last_checkpoint, recipe_step
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.trainer.steps import MAX_EMPTY_STEPS, final_step, first_step, interrupted_step, next_step
 from hf_diloco.protocol.learner.position import Position
+from hf_diloco.protocol.learner.script_steps import (
+    MAX_EMPTY_STEPS,
+    Interruption,
+    final_step,
+    first_step,
+    interrupted_step,
+    next_step,
+)
 
 pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:.*the recipe's batch is")]
 
@@ -174,6 +181,9 @@ def test_two_learners_that_cannot_divide_the_batch_reach_the_last_step(run, monk
         assert one.ended == list(range(1, 61))
 
 
+OPEN_RUN = {"has_epoch_limit": False, "has_ended": False}
+
+
 def position_at(run_step, *, expects_end=False):
     position = SimpleNamespace(
         run_step=run_step, num_run_steps=1000, shares_steps=True, has_fixed_steps=False, expects_end=expects_end
@@ -218,5 +228,18 @@ def test_last_count_is_short_only_if_the_run_is(step, run_step, expects_end, exp
     [(20, 23, 3, 20), (20, 24, 3, 24), (20, 24, 0, 20), (20, 17, 0, 20), (20, 16, 0, 16), (1000, 998, 0, 999)],
 )
 def test_new_process_continues_at_the_step_of_the_run(step, run_step, num_missed_steps, expected):
-    member = SimpleNamespace(position=position_at(run_step), num_missed_steps=num_missed_steps, has_ended=False)
-    assert first_step(member, step, has_epoch_limit=False) == expected
+    assert first_step(position_at(run_step), step, num_missed_steps, Interruption(), **OPEN_RUN) == expected
+
+
+@pytest.mark.parametrize(
+    ("run_step", "ending", "expected"),
+    [
+        (30, Interruption(was_stopped=True), 20),
+        (30, Interruption(was_stopped=True, lacks_evaluation=True), 19),
+        (21, Interruption(lacks_evaluation=True), 19),
+        (30, Interruption(lacks_evaluation=True), 30),
+        (500, Interruption(was_stopped=True), 500),
+    ],
+)
+def test_stop_skips_no_step_and_no_evaluation(run_step, ending, expected):
+    assert first_step(position_at(run_step), 20, run_step - 20, ending, **OPEN_RUN) == expected

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 from hf_diloco import DiLoCo, DiLoCoPlugin
 from hf_diloco.integrations.loop.empty_steps.counting import LoopCount
-from hf_diloco.integrations.loop.empty_steps.pace import LoopBudget, Pace
+from hf_diloco.protocol.learner.step_budget import Pace, StepBudget
 
 __all__ = ["accelerator"]
 
@@ -29,7 +29,7 @@ NUM_EMPTY = 2  # after each step that trains
 def always_lagging(monkeypatch):
     monkeypatch.setattr(Pace, "num_due", lambda *_: NUM_EMPTY)
     # The count thus gets ahead of the run, which must not lead to longer steps.
-    monkeypatch.setattr(LoopBudget, "share_with_reserve", lambda *_: 1.0)
+    monkeypatch.setattr(StepBudget, "share_with_reserve", lambda *_: 1.0)
     monkeypatch.setattr(LoopCount, "may_lag", lambda _: True)
 
 
@@ -230,7 +230,7 @@ def test_explicit_loop_takes_empty_steps_unless_it_has_a_scheduler(run, accelera
         assert_repeats(script, plain, run)
 
 
-@pytest.mark.parametrize("num_ahead", [1, 3])
+@pytest.mark.parametrize("num_ahead", [1, 2, 3, 5])
 def test_loop_that_prefetches_skips_no_batch(run, accelerator, num_ahead):
     script, trained = Script(accelerator(run(), length={"num_epochs": 1})), []
     script.optimizer.optimizer.register_step_post_hook(lambda *_: trained.append(script.logs[-1]))
@@ -246,4 +246,6 @@ def test_loop_that_prefetches_skips_no_batch(run, accelerator, num_ahead):
         script.optimizer.zero_grad()
     # The run ends when its last batch is fetched.
     assert set(trained) >= set(range(0, SIZE - num_ahead * BATCH_SIZE, BATCH_SIZE))
-    assert (script.logs[:20] != trained[:20]) == (num_ahead == 1), "only then are there empty steps in the run"
+    # A longer queue is at first taken for a pass that only reads, and is filled with the dataloader's own batches.
+    assert all(trained.count(index) == 1 for index in trained if index > num_ahead * BATCH_SIZE)
+    assert script.logs[:20] != trained[:20], "there are empty steps in the run"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hf_diloco.integrations.loop.budget import MAX_SHARE, StepBudget
+from hf_diloco.protocol.learner.step_budget import MAX_SHARE, StepBudget
 from hf_diloco.protocol.schedule import Schedule
 
 pytestmark = pytest.mark.fast

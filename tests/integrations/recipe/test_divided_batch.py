@@ -17,10 +17,9 @@ from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 
 from hf_diloco import DiLoCoCallback, DiLoCoPlugin
 from hf_diloco.errors import ConfigError
-from hf_diloco.integrations.loop.budget import StepBudget
-from hf_diloco.integrations.loop.empty_steps.pace import LoopBudget
 from hf_diloco.integrations.trainer.known_losses import known_loss
 from hf_diloco.learner.leader import Leader
+from hf_diloco.protocol.learner.step_budget import StepBudget
 from hf_diloco.protocol.syncer.progress.recipe import Recipe
 
 pytestmark = [
@@ -41,7 +40,7 @@ def _third_of_each_step(monkeypatch):
     """Give the only learner a third of each step, as if there were two more."""
     monkeypatch.setattr(Recipe, "adapt", lambda self, learner_id, schedule: schedule._replace(batch_share=1 / 3))
     monkeypatch.setattr(StepBudget, "share_with_reserve", lambda self, schedule, progress: schedule.batch_share)
-    monkeypatch.setattr(LoopBudget, "min_share", lambda self, progress: 0.0)
+    monkeypatch.setattr(StepBudget, "min_share", lambda self, progress: 0.0)
     monkeypatch.setattr(Leader, "has_peers", True)
 
 

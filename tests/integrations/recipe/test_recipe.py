@@ -15,8 +15,8 @@ from transformers import Trainer, TrainerCallback
 
 from hf_diloco import DiLoCo, DiLoCoCallback, DiLoCoPlugin
 from hf_diloco.integrations.loop import attached
-from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.trainer.accumulation import trainer_step
+from hf_diloco.protocol.learner.step_budget import StepBudget
 from hf_diloco.protocol.length import RecipeSteps
 from hf_diloco.protocol.schedule import StepSpec
 from hf_diloco.protocol.syncer.progress.recipe import Recipe

@@ -6,11 +6,11 @@ from typing import Any
 
 from accelerate.utils import DistributedType
 
-from hf_diloco.integrations.loop.empty_steps.pace import LoopBudget
 from hf_diloco.integrations.loop.observed_step import ObservedStep
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.learner.uncompiled import uncompiled
+from hf_diloco.protocol.learner.step_budget import StepBudget
 from hf_diloco.protocol.schedule import BatchCounter, StepSpec
 
 
@@ -43,7 +43,7 @@ class DividedAccumulation:
     """
 
     def __init__(
-        self, accelerator: Any, optimizer: Any, member: Membership, step: ObservedStep, budget: LoopBudget, hooks: Hooks
+        self, accelerator: Any, optimizer: Any, member: Membership, step: ObservedStep, budget: StepBudget, hooks: Hooks
     ) -> None:
         step.is_divided = member.division.step.num_parts > 1
         self._step = step
@@ -53,7 +53,6 @@ class DividedAccumulation:
         self._member = member
         self._budget = budget
         self._counter = BatchCounter()
-        self._has_divided = False
         self._is_step_due = False
         self._num_left_out = self._num_added = 0
         self._loss_factor = 1.0
@@ -117,20 +116,7 @@ class DividedAccumulation:
         self._loss_factor = num_batches / schedule.mean_part(num_batches)
 
     def _wanted_share(self) -> float:
-        position, schedule = self._member.position, self._member.learner.schedule
-        budget = self._budget
-        if position.is_by_epochs and self._step.num_by_hand > 1:  # Its length was planned in batches.
-            budget = LoopBudget(budget.num_steps // self._step.num_by_hand, budget.num_taken)
-            budget.has_longer_steps = False
-        if position.is_by_epochs:
-            share = budget.share_with_reserve(schedule, position.share)
-        elif position.counts_recipe_steps:
-            # Before this process has had another share, `count_examples` would take a short step for a whole one.
-            self._has_divided |= schedule.batch_share != 1
-            share = budget.share_until_last_step(schedule, has_divided=self._has_divided)
-        else:
-            return schedule.batch_share
-        return max(share, budget.min_share(position.share))
+        return self._budget.wanted_share(self._member.position, self._step.num_by_hand)
 
     def _keep_whole(self) -> None:
         if self._step.is_divided:

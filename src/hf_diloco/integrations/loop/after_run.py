@@ -26,7 +26,6 @@ from typing import Any
 
 from accelerate.utils import DistributedType, broadcast_object_list
 
-from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.loop.loaders import OwnBatches, set_pass_length
 from hf_diloco.integrations.loop.session import LoopSetup
 from hf_diloco.integrations.shared.membership import inner_optimizer
@@ -36,6 +35,7 @@ from hf_diloco.integrations.shared.setup.refusals import say, say_once
 from hf_diloco.learner.optimizer.joint import members_of
 from hf_diloco.learner.optimizer.step_hooks import around_steps
 from hf_diloco.processes.save_markers import SaveMarkers
+from hf_diloco.protocol.learner.step_budget import StepBudget
 
 _MAX_IDLE_SECONDS = 20.0  # a script whose remaining steps take less time runs to its end
 

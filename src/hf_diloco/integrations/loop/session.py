@@ -23,7 +23,6 @@ from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.loop.accumulation import DividedAccumulation, loop_step
 from hf_diloco.integrations.loop.corrections import Corrections
 from hf_diloco.integrations.loop.data import LoopData
-from hf_diloco.integrations.loop.empty_steps.pace import LoopBudget
 from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.loop.observed_step import ObservedStep
 from hf_diloco.integrations.shared.lagging_rate import LaggingRate
@@ -43,6 +42,7 @@ from hf_diloco.learner.description import JoiningScript, has_own_data
 from hf_diloco.learner.model.parallelism import check_loop_parallelism
 from hf_diloco.learner.optimizer.step_hooks import around_steps
 from hf_diloco.links.base import LearnerLink
+from hf_diloco.protocol.learner.step_budget import StepBudget
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -168,16 +168,14 @@ class LoopSession:
             state.update(num_updates=self.budget.num_taken, num_spare_batches=self.accumulation.num_spare_batches)
         return plain(state)
 
-    def budget_in_updates(self) -> LoopBudget:
+    def budget_in_updates(self) -> StepBudget:
         """Return :attr:`budget` in optimizer steps. A run by epochs counts each batch that is accumulated by hand."""
         num_by_hand, num_epochs = self.observed.num_by_hand, self.setup.length.num_epochs
         if not (self.member.position.is_by_epochs and num_epochs and num_by_hand > 1):
             return self.budget
         # The script may or may not take a step for the last batches of a pass.
         per_pass = math.ceil(self.budget.num_steps / num_epochs / num_by_hand)
-        budget = LoopBudget(math.ceil(num_epochs * per_pass), self.budget.num_taken)
-        budget.has_longer_steps = False
-        return budget
+        return self.budget.in_updates(math.ceil(num_epochs * per_pass))
 
     def scaled(self, loss: Any) -> Any:
         """Return the loss to pass to ``accelerator.backward``."""
@@ -223,6 +221,7 @@ class LoopSession:
     def _check_rate(self) -> None:
         """Limit the rate of a loop whose count is behind, and stop it if no count can catch up with the run."""
         member = self.member
+        self.budget.sets_rate = not member.rate_follows_run()
         num_lacking = member.position.script_step - self._num_missed - self.budget.num_taken
         member.learner.script_rate.lacks_steps = num_lacking > self.budget.max_lead
         if not self.keeps_pace():
@@ -279,18 +278,15 @@ class LoopSession:
         counted_epoch = int((num_epochs or 0) * self.budget.num_taken / self.budget.num_steps)
         return max(state.get("epoch", 0), counted_epoch)
 
-    def _step_budget(self, state: dict[str, int]) -> LoopBudget:
-        position = self.member.position
-        num_steps = position.num_planned_steps or 1
-        if position.has_fixed_steps and position.num_script_steps and self.member.has_peers():
-            # Another site may need more steps for its epochs.
-            num_steps = min(num_steps, position.num_script_steps)
-        num_epochs = self.setup.length.num_epochs
-        epoch_step = round(num_steps * state.get("epoch", 0) / num_epochs) if num_epochs else 0
+    def _step_budget(self, state: dict[str, int]) -> StepBudget:
+        member, num_epochs, num_taken = self.member, self.setup.length.num_epochs, state.get("num_updates", 0)
+        epoch_share = state.get("epoch", 0) / num_epochs if num_epochs else 0.0
+        budget = StepBudget.in_run(member.position, num_taken, epoch_share, has_peers=member.has_peers())
         if "num_ranks" in state and self.setup.accelerator is not None:
             # An epoch of plain training on more ranks had fewer steps.
-            epoch_step = state["num_updates"] * state["num_ranks"] // self.setup.accelerator.num_processes
-        return LoopBudget(num_steps, state.get("num_updates", 0), epoch_step)
+            epoch_step = num_taken * state["num_ranks"] // self.setup.accelerator.num_processes
+            return StepBudget(budget.num_steps, num_taken, epoch_step)
+        return budget
 
     def _source(self, group: ProcessGroup | None) -> Source:
         setup = self.setup

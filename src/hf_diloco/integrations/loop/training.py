@@ -241,7 +241,7 @@ class AttachedTraining:
         """Return how many passes the script is known to begin after this one, and to get a step in."""
         contract = self.contract
         is_known = self._is_count_known and not self._has_resumed and contract.may_end_after is None
-        if not (is_known and (self._position.is_by_epochs or self._position.counts_recipe_steps)):
+        if not (is_known and self._position.has_script_length):
             return 0
         return max(contract.planned_passes - contract.passes_with(self._num_passes), 0)
 

@@ -212,9 +212,10 @@ class Membership:
             self._watch_rate(has_resumed=self._ranks.any(has_resumed))
             batch_share = self.division.first_share(self.learner)
             has_data = self.data.open(self.learner, self.parameters, self._resumed_at, batch_share)
-            has_all_tokens = self.position.unit.follows_tokens and self.position.share >= 1
             # A script that reads its data by itself cannot be kept from its first step.
-            if not has_data or (self.feed is not None and has_all_tokens and not self.learner.has_next_step()):
+            if not has_data or (
+                self.feed is not None and self.position.has_all_work and not self.learner.has_next_step()
+            ):
                 self.shutdown.finish()
         except BaseException:  # includes Ctrl-C while waiting for the start
             self.end()
@@ -225,7 +226,7 @@ class Membership:
 
     def _watch_rate(self, *, has_resumed: bool) -> None:
         # The learner must not keep this object alive, because its collection closes the connection.
-        method = weakref.WeakMethod(self._rate_follows_run)
+        method = weakref.WeakMethod(self.rate_follows_run)
 
         def follows_run() -> bool:
             check = method()
@@ -239,7 +240,8 @@ class Membership:
             is_first_rank=self._ranks.rank == 0,
         )
 
-    def _rate_follows_run(self) -> bool:
+    def rate_follows_run(self) -> bool:
+        """Return whether the optimizer's present rate comes from a scheduler that follows the run."""
         rate = largest_rate(self._optimizer)
         return any(has_set_rate(scheduler, rate) for scheduler in self.followed_schedulers())
 

@@ -48,10 +48,7 @@ def _recipe_entries(member: Membership) -> dict[str, Any]:
     schedule = member.learner.schedule
     if not schedule.recipe_steps:
         return {}
-    progress = (
-        member.position.share if member.position.is_by_epochs and schedule.num_datasets <= 1 else schedule.progress
-    )
-    step = round(min(progress, 1) * schedule.recipe_steps, 6)
+    step = round(member.position.recipe_position, 6)
     size = int(schedule.recipe_batch) if member.division.step.num_examples else 0
     return {"recipe_step": step, "recipe_batch_size": size, "examples_per_count": int(schedule.examples_per_count)}
 

@@ -27,8 +27,4 @@ def recipe_step(own_step: int) -> int:
     if member is None:
         return own_step
     member.learner.script_rate.record_read()
-    position, schedule = member.position, member.learner.schedule
-    if not position.counts_recipe_steps:
-        return position.script_step
-    # Learners complete the steps during which the run ends. A rate that decays to 0 would be negative in them.
-    return min(position.script_step, round(schedule.recipe_steps * schedule.stretch))
+    return member.position.shown_step

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn, cast
 
-from transformers import Trainer, TrainerCallback, TrainerControl
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_callback import DefaultFlowCallback
 from transformers.trainer_utils import IntervalStrategy, SaveStrategy
 
@@ -23,7 +23,6 @@ from hf_diloco.integrations.shared.overrides import Hooks, Override, temporarily
 from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
 from hf_diloco.integrations.shared.saving.missed_training import MissedTraining
 from hf_diloco.integrations.shared.saving.rescue import saving_on_failure
-from hf_diloco.integrations.trainer import steps
 from hf_diloco.integrations.trainer.console import Console
 from hf_diloco.integrations.trainer.data import UnboundedEpochs, may_run_out_unevenly, trainer_source
 from hf_diloco.integrations.trainer.evaluation import OF_GLOBAL_MODEL, EvaluationAborted, Evaluations
@@ -44,10 +43,14 @@ from hf_diloco.integrations.trainer.session import TrainerSession, describe_scri
 from hf_diloco.integrations.trainer.stack import serves
 from hf_diloco.libraries import TESTED_VERSIONS, check_call
 from hf_diloco.links.base import LearnerLink
+from hf_diloco.protocol.learner import script_steps as steps
 
 # Each with the step by whose `on_step_end` Trainer has called it.
 _ESSENTIAL_PATCHES = {"get_batch_samples": 1, "_maybe_log_save_evaluate": 2}
 _UNTRAINED = "num_untrained_steps"  # In a checkpoint's position, its count less the steps that have read data.
+_INTERRUPTION = "interruption"  # likewise, if it was saved on a preemption or a stop
+# Each flag of `TrainerControl`, with the prefix of its strategy and its interval.
+_REQUESTS = {"should_log": "logging", "should_evaluate": "eval", "should_save": "save"}
 
 
 class Decision(Enum):
@@ -135,7 +138,14 @@ class TrainerAdapter:
         member.shutdown.evaluate = partial(TrainerAdapter._evaluate_for_syncer, weakref.proxy(self))
         check_sequence_parallelism(trainer, is_distributed=member.feed is not None)
         claim_directory(trainer.args, member.learner.ancestry.run_id)
-        first_step = steps.first_step(member, state.global_step, has_epoch_limit=not self._num_epochs)
+        first_step = steps.first_step(
+            member.position,
+            state.global_step,
+            member.num_missed_steps,
+            steps.Interruption(*saved_position(state).pop(_INTERRUPTION, ())),
+            has_epoch_limit=not self._num_epochs,
+            has_ended=member.has_ended,
+        )
         protect_checkpoints(trainer, member, first_step)
         self._evaluations.begin(member)
         forget_rolled_back(saved_position(state), member, objects.get("optimizer"))
@@ -144,7 +154,9 @@ class TrainerAdapter:
         )
         self.member = member
         self._wrap_step(dataloader)
-        state.max_steps = steps.first_max_steps(member, state, first_step)
+        state.max_steps = steps.first_max_steps(
+            member.position, first_step, state.max_steps, member.learner.global_step
+        )
         if member.position.has_script_length and not member.position.has_fixed_steps:
             # Intervals may be given as fractions of the run.
             state.compute_steps(trainer.args, state.max_steps)  # type: ignore[no-untyped-call]
@@ -285,7 +297,7 @@ class TrainerAdapter:
         session.num_tokens_seen = state.num_input_tokens_seen
         if session.data:
             self._check_patches()
-        session.is_own_last = position.has_fixed_steps and state.global_step >= state.max_steps
+        session.is_own_last = steps.is_own_last(position, state.global_step, state.max_steps)
         was_skipped = getattr(trainer.callback_handler.optimizer, "step_was_skipped", False)
         with saving_on_failure(member, self._save):
             session.has_work = member.record_step(
@@ -304,7 +316,7 @@ class TrainerAdapter:
         if session.is_holding:
             self._add_steps(-1)
         session.num_empty_steps = target - state.global_step
-        state.max_steps = steps.max_steps(member, state, target, is_last=is_last)
+        state.max_steps = steps.max_steps(position, target, state.max_steps, is_last=is_last)
         saved_position(state).update(run_position(member))
         session.has_ended_epoch = session.data is not None and session.data.after_step()
         if session.has_ended_epoch:
@@ -358,7 +370,7 @@ class TrainerAdapter:
         if member is None:
             return
         session, state, control = self._session, trainer.state, trainer.control
-        for flag in steps.superseded_requests(trainer.args, state, session.num_empty_steps):
+        for flag in _superseded_requests(trainer.args, state, session.num_empty_steps):
             setattr(control, flag, False)
         while session.deferred_requests:
             setattr(control, session.deferred_requests.pop(), True)
@@ -406,7 +418,7 @@ class TrainerAdapter:
         if session.num_empty_steps and session.member.has_ended:  # `_get_batch_samples` has stopped Trainer's loop.
             trainer.control.should_training_stop = False
         elif session.is_holding and not trainer.control.should_training_stop:
-            session.deferred_requests.update(flag for flag in steps.REQUESTS if getattr(trainer.control, flag))
+            session.deferred_requests.update(flag for flag in _REQUESTS if getattr(trainer.control, flag))
         else:
             self._carry_out_requests(call)
         while session.num_empty_steps and not trainer.control.should_training_stop:
@@ -420,6 +432,7 @@ class TrainerAdapter:
         is_due = True
         while is_due:
             if member.stop_requested and member.has_ended:  # the learner is about to exit
+                self._record_interruption()
                 self.trainer.control.should_evaluate = False
             is_stale = False
             if self.trainer.control.should_evaluate:  # The score must not be taken for that of the unedited model.
@@ -545,8 +558,18 @@ class TrainerAdapter:
             self.close()
             end_training(self.trainer, after=after)
 
+        self._record_interruption()
         self._session.stale_copies.undo()
         self._session.member.shutdown.exit(self._save, close)
+
+    def _record_interruption(self) -> None:
+        """Note in the next checkpoint what a resumed process has to make up for."""
+        trainer, saved = self.trainer, saved_position(self.trainer.state)
+        # An epoch that a stop cuts short has no evaluation on one machine.
+        is_due = trainer.args.eval_strategy == IntervalStrategy.STEPS or float(trainer.state.epoch or 0).is_integer()
+        lacks_evaluation = steps.Interruption(*saved.get(_INTERRUPTION, ())).lacks_evaluation
+        lacks_evaluation |= is_due and trainer.control.should_evaluate
+        saved[_INTERRUPTION] = steps.Interruption(self._session.member.learner.is_suspended, lacks_evaluation)
 
     def close(self) -> None:
         """Disconnect and remove the overrides installed for the current ``train()`` call. Idempotent."""
@@ -733,6 +756,17 @@ def end_training(trainer: Trainer, *, after: TrainerCallback | None) -> None:
     first = 0 if after is None else handler.callbacks.index(after) + 1
     with temporarily(handler, "callbacks", handler.callbacks[first:]):
         handler.on_train_end(trainer.args, trainer.state, trainer.control)
+
+
+def _superseded_requests(args: TrainingArguments, state: TrainerState, num_empty_steps: int) -> list[str]:
+    """Return the flags that Trainer sets now and again in the empty steps that follow, for the same weights."""
+    flags = []
+    for flag, kind in _REQUESTS.items():
+        interval = getattr(state, f"{kind}_steps")
+        is_by_steps = getattr(args, f"{kind}_strategy") == "steps" and interval
+        if is_by_steps and state.global_step % interval == 0 and interval <= num_empty_steps:
+            flags.append(flag)
+    return flags
 
 
 def _request_last_results(trainer: Trainer) -> None:

@@ -16,13 +16,13 @@ from hf_diloco.data.partition.iterables import selects_by_content
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.source import Source
-from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.position import resumed
 from hf_diloco.integrations.trainer.accumulation import DividedLoss
 from hf_diloco.integrations.trainer.saving.checkpoints import saved_position
 from hf_diloco.integrations.trainer.sequence_parallel import own_part, whole_batches
+from hf_diloco.protocol.learner.step_budget import StepBudget
 from hf_diloco.protocol.schedule import BatchCounter, Schedule
 
 

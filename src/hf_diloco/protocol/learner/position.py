@@ -1,4 +1,8 @@
-"""A learner's position in a run, whether the run counts steps, tokens, epochs or the steps of a recipe."""
+"""A learner's clock: its position in a run, whether that counts steps, tokens, epochs or the steps of a recipe.
+
+:class:`Position` converts each unit into the steps of the script. Two modules say what a learner does with the result:
+``script_steps`` for a count that can be set, as Trainer's can, and ``step_budget`` for the count of a loop.
+"""
 
 import math
 from collections.abc import Callable
@@ -49,6 +53,11 @@ class Position:
             self.unit, self.length = Unit.EPOCHS, plan.spec.limit
 
     @property
+    def schedule(self) -> Schedule:
+        """The run's schedule as of the current step."""
+        return self._schedule()
+
+    @property
     def is_by_epochs(self) -> bool:
         """Whether the length of the run is set in epochs of distributed data. Such a run ends with its data."""
         return self.unit is Unit.EPOCHS
@@ -79,6 +88,16 @@ class Position:
         return self._clock.counted_step < self._clock.total_steps
 
     @property
+    def num_clock_steps_left(self) -> int:
+        """The steps until that limit."""
+        return self._clock.total_steps - self._clock.counted_step
+
+    @property
+    def has_all_work(self) -> bool:
+        """Whether the run has counted all of its tokens or examples, which only the syncer can confirm."""
+        return self.unit.follows_tokens and self.share >= 1
+
+    @property
     def expects_end(self) -> bool:
         """Whether the latest step was the learner's last one, unless the syncer finds more work for it."""
         schedule = self._schedule()
@@ -106,6 +125,19 @@ class Position:
         if self.is_by_epochs:
             return self._own.steps_until(self.latest_num_read) / max(self._own.steps_until(self.length), 1)
         return self.share
+
+    @property
+    def counted_share(self) -> float:
+        """The share that a script's own count follows. With several datasets, only the syncer knows it."""
+        schedule = self._schedule()
+        return schedule.progress if schedule.num_datasets > 1 else self.share_of_steps
+
+    @property
+    def recipe_position(self) -> float:
+        """The steps of the recipe that the run has trained, with the fraction of an incomplete one."""
+        schedule = self._schedule()
+        progress = self.share if self.is_by_epochs and schedule.num_datasets <= 1 else schedule.progress
+        return min(progress, 1) * schedule.recipe_steps
 
     @property
     def num_planned_steps(self) -> int:
@@ -151,6 +183,14 @@ class Position:
     def script_step(self) -> int:
         """The optimizer steps that match :attr:`schedule_step`, which by epochs counts the steps that were declared."""
         return self.schedule_step // (self.num_by_hand if self.is_by_epochs else 1)
+
+    @property
+    def shown_step(self) -> int:
+        """:attr:`script_step` for a script that computes its rate from it, which beyond the end could be negative."""
+        if not self.counts_recipe_steps:
+            return self.script_step
+        schedule = self._schedule()
+        return min(self.script_step, round(schedule.recipe_steps * schedule.stretch))
 
     def follow_data(self, recorded_step: int, *, was_skipped: bool = False) -> int:
         """Move :attr:`schedule_step` to the data that the run has read, and return the step to record for a replay.

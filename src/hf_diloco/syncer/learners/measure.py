@@ -16,6 +16,8 @@ from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.status.accounting import Ledger
 
+_RECIPE_STEPS_TOLERANCE = 0.01  # A loop paces its count by this estimate.
+
 
 class Measure:
     """Reads the accounts and the data ledger, and passes the result to :meth:`Rounds.record_work`."""
@@ -33,6 +35,7 @@ class Measure:
         # By learner, how fast it advances the run, and the list of working learners that this was computed for.
         self._speeds: dict[int, float] = {}
         self._working: list[Member] | None = None
+        self._estimated_recipe_steps = 0.0  # of a run by tokens
         self.count(now)
         # The work of an earlier syncer counts in full, and the limits grow from there.
         self.advance(Work())
@@ -136,7 +139,9 @@ class Measure:
         if length.unit is Unit.TOKENS and done.tokens.total:
             num_steps = batch.step_after(length.amount * done.examples.total / done.tokens.total)
             # Each change of this estimate costs a message to every learner.
-            return float(f"{num_steps:.2g}")
+            if not math.isclose(num_steps, self._estimated_recipe_steps, rel_tol=_RECIPE_STEPS_TOLERANCE):
+                self._estimated_recipe_steps = float(round(num_steps))
+            return self._estimated_recipe_steps
         return float(length.amount) if length.unit is Unit.RECIPE_STEPS else 0.0
 
     def estimate(self, reporter: Member) -> None:

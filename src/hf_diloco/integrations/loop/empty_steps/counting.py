@@ -5,13 +5,14 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
 from typing import Any
 
-from hf_diloco.integrations.loop.empty_steps.pace import MAX_EMPTY_STEPS, Pace
 from hf_diloco.integrations.loop.empty_steps.steps import EmptySteps
 from hf_diloco.integrations.loop.loaders import OwnBatches
 from hf_diloco.integrations.loop.session import LoopSession
+from hf_diloco.protocol.learner.script_steps import MAX_EMPTY_STEPS
+from hf_diloco.protocol.learner.step_budget import Pace
 
-# A loop may hold one batch while it trains the previous one. With more, an empty step would skip one that is new.
-_MAX_BATCHES_AHEAD = 2
+# A script that fetches more batches before it trains is skipping them, or reads its whole pass into memory.
+_MAX_BATCHES_AHEAD = 64
 
 
 class LoopCount:
@@ -38,23 +39,25 @@ class LoopCount:
         self._steps = steps
         self._num_passes_left = num_passes_left
         self._position = session.member.position
-        self._first_share = self._share
+        self._first_share = self._position.counted_share
         self._pace = Pace(self._first_share)
         self._num_taken_before = session.budget.num_taken
         self._is_count_known = is_count_known
         self._may_skip = has_resumed
         self._may_lag = session.member.num_missed_steps > 0
         self._num_untrained = 0  # batches since the latest backward pass
+        self._num_first = 0  # batches before the first backward pass of this pass
+        self._is_measuring = self._is_queue_known = False
         self._num_updates = self._num_irregular_updates = 0
         self._is_irregular = self._reads_ahead = False
         session.keeps_pace = lambda: self.keeps_pace
 
     @property
     def follows_run(self) -> bool:
-        """Whether the run's length is in the steps that the script counts, as far as its batches have shown."""
+        """Whether the run's position can be converted into the script's count, as far as its batches have shown."""
         # A run by epochs is planned in batches, and they are counted by their backward passes.
         is_irregular = 2 * self._num_irregular_updates > self._num_updates or self._session.observed.count_varies
-        return self._position.counts_recipe_steps or (self._position.is_by_epochs and not is_irregular)
+        return not (self._position.is_by_epochs and is_irregular)
 
     @property
     def keeps_pace(self) -> bool:
@@ -65,7 +68,8 @@ class LoopCount:
     def num_left(self) -> int:
         """The steps that the script has left."""
         num_unseen = 0 if self._is_count_known or self._position.counts_recipe_steps else self._num_unseen()
-        return self._session.budget_in_updates().num_left - num_unseen
+        budget = self._session.budget_in_updates().until_end_of(self._position, is_upper_bound=True)
+        return budget.num_left - num_unseen
 
     @property
     def num_left_in_pass(self) -> int:
@@ -79,11 +83,6 @@ class LoopCount:
         num_declared = 1 if observed.is_divided else int(self._session.setup.accelerator.gradient_accumulation_steps)
         return num_declared * observed.num_by_hand
 
-    @property
-    def _share(self) -> float:
-        schedule = self._session.member.learner.schedule
-        return schedule.progress if schedule.num_datasets > 1 else self._position.share_of_steps
-
     def may_lag(self) -> bool:
         """Return False if this process has trained the whole run so far, and thus counts as in plain training."""
         member = self._session.member
@@ -92,14 +91,14 @@ class LoopCount:
 
     def begin_pass(self, num_served: int = 0) -> None:
         """Record that the script reads the run's batches, after ``num_served`` on which it did not seem to train."""
-        self._reads_ahead |= num_served > _MAX_BATCHES_AHEAD and not self._may_skip
         self._num_untrained = 0
+        self._num_first, self._is_measuring = num_served, True
         self._steps.release()
 
     def before_batch(self, batch: Any) -> None:
         """Record a new batch of the run."""
         self._num_untrained += 1
-        if not self._steps.is_needed and self.follows_run and self._num_due(self._share) >= 0:
+        if not self._steps.is_needed and self.follows_run and self._num_due(self._position.counted_share) >= 0:
             self._steps.is_needed = self.may_lag()
         self._steps.record_batch(batch)
 
@@ -107,8 +106,21 @@ class LoopCount:
         """Record that the script has computed gradients."""
         if self._num_updates or not self._may_skip:
             self._is_irregular |= self._num_untrained > 1
-            self._reads_ahead |= self._num_untrained > _MAX_BATCHES_AHEAD and not self._num_updates
+        if self._num_untrained and self._is_measuring:
+            self._measure_queue()
         self._num_untrained = 0
+
+    def _measure_queue(self) -> None:
+        """Find out how many batches the script holds in reserve, which it fetches only at the start of a pass."""
+        if not self._num_first and self._num_untrained > 1:
+            self._num_first = self._num_untrained
+            return
+        num_held = max(self._num_first - self._num_untrained, 0)
+        self._is_measuring, self._is_queue_known = False, True
+        if num_held <= _MAX_BATCHES_AHEAD:
+            self._steps.hold_batches(num_held)
+        elif self._num_updates > 1 or not self._may_skip:
+            self._reads_ahead = True
 
     def after_update(self) -> None:
         """Record an optimizer step of the run."""
@@ -120,10 +132,10 @@ class LoopCount:
     def batches_that_are_due(self) -> Generator[Any]:
         """Yield the batches of the empty steps that the count lacks. Call this after each new batch."""
         session = self._session
-        is_ready = not session.member.has_ended and session.observed.is_known and self._steps.can_repeat
-        if not (is_ready and self.keeps_pace):
+        is_ready = not session.member.has_ended and session.observed.is_known and self._is_queue_known
+        if not (is_ready and self._steps.can_repeat and self.keeps_pace):
             return
-        for _ in range(min(self._num_due(self._share), self.num_left_in_pass - 1, MAX_EMPTY_STEPS)):
+        for _ in range(min(self._num_due(self._position.counted_share), self.num_left_in_pass - 1, MAX_EMPTY_STEPS)):
             if not (yield from self._repeated_step()):
                 return
 
@@ -147,7 +159,7 @@ class LoopCount:
 
     def _repeated_step(self) -> Generator[Any, None, bool]:
         # The script may have stopped training, or may accumulate more batches than before.
-        batches = (self._steps.repeat_batch() for _ in range(2 * self.num_batches_per_step + _MAX_BATCHES_AHEAD))
+        batches = (self._steps.repeat_batch() for _ in range(2 * (self.num_batches_per_step + 1)))
         return (yield from self._step(batches))
 
     def _computed_step(self, own_batches: OwnBatches) -> Generator[Any, None, bool]:
@@ -178,10 +190,10 @@ class LoopCount:
 
     def _num_due(self, share: float) -> int:
         session = self._session
-        budget, schedule = session.budget_in_updates(), session.member.learner.schedule
+        budget, schedule = session.budget_in_updates().until_end_of(self._position), self._position.schedule
         num_unseen = 0 if self._is_count_known else self._num_unseen()
         return self._pace.num_due(budget, schedule, share, self._num_taken_before + num_unseen) - num_unseen
 
     def _num_unseen(self) -> int:
         """Return the steps that the script is assumed to have restored from a checkpoint of its own."""
-        return round(self._first_share * self._session.budget_in_updates().num_steps)
+        return round(self._first_share * self._session.budget_in_updates().until_end_of(self._position).num_steps)

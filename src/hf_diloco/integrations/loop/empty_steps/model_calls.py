@@ -56,7 +56,7 @@ class ModelCalls:
         self._gather = gather
         self._calls: list[_Call] = []
         self._compiled_calls: tuple[Any, ...] | None = None  # nested, because Dynamo would recompile as a list grows
-        self._is_compiled = False
+        self._is_compiled = self._may_answer = False
         self._unanswered: list[_Call] = []
         for model in self._models:
             hooks.callback(uncopied(model.register_forward_hook(self._after_call, with_kwargs=True)).remove)
@@ -74,7 +74,8 @@ class ModelCalls:
             compiled.append(_Call(model, is_training, arguments, output, random_state=None))
         self._is_compiled = bool(compiled)
         calls = [*self._calls, *reversed(compiled)][:_MAX_CALLS]
-        if any(map(_has_own_hooks, self._models)):  # They may collect the outputs of layers for the loss.
+        self._may_answer = not any(map(_has_own_hooks, self._models))  # They may collect outputs for the loss.
+        if not self._may_answer:
             calls = []
         # A later call, such as an evaluation, overwrites the outputs of a CUDA graph.
         self._calls = [call._replace(arguments=cloned(call.arguments), output=cloned(call.output)) for call in calls]
@@ -94,11 +95,19 @@ class ModelCalls:
         self.has_answered = True
         call = self._take(model, (args, kwargs))
         if call is None:
-            with torch.no_grad():
-                return forward(*args, **kwargs)
+            return self._compute(model, forward, args, kwargs)
         if call.random_state is not None:
             call.random_state.restore()
         return cloned(call.output)
+
+    def _compute(self, model: nn.Module, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Run the model, and keep the result. A script that prefetches makes the same call a few steps later."""
+        arguments = cloned((args, kwargs))
+        with torch.no_grad():
+            output = forward(*args, **kwargs)
+        if self._may_answer and len(self._calls) < _MAX_CALLS:
+            self._calls.append(_Call(model, model.training, arguments, cloned(output), RandomState.read(self._device)))
+        return output
 
     def _take(self, model: nn.Module, arguments: Any) -> _Call | None:
         found = None

@@ -2,8 +2,11 @@
 
 The script gets the same batch, random numbers, outputs and gradients, so what it logs stays plausible. If it needs the
 graph of its outputs, or has not called a prepared model, its passes are computed, and only the update is left out.
+
+A script that prefetches takes its empty step on the oldest batch in its queue, and receives that batch again.
 """
 
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
@@ -30,18 +33,18 @@ class EmptySteps:
     Attributes:
         is_needed: Whether steps are recorded, because the loop may lag.
         is_active: Whether the script is within an empty step.
-        can_repeat: Whether the latest batch was recorded, and has led to an update.
     """
 
     def __init__(self, session: LoopSession, optimizers: list[Any], hooks: Hooks) -> None:
-        self.is_needed = self.is_active = self.can_repeat = False
+        self.is_needed = self.is_active = False
+        self._has_update = False  # The latest batch was recorded, and has led to an update.
         self._session = session
         self._accelerator = accelerator = session.setup.accelerator
         self._optimizers = optimizers
         self._hooks = hooks.enter_context(Hooks())
         self._calls = ModelCalls(accelerator, session.member.data.gather, self._hooks)
-        self._batch: Any = None
-        self._random_state: RandomState | None = None  # when the script received that batch
+        self._batches: deque[Any] = deque(maxlen=1)  # those that the script holds, or else the latest one
+        self._random_state: RandomState | None = None  # when the script received the latest
         self._gradients: list[tuple[Tensor, Tensor]] = []
         self._norm: Any = None
         self._uses_backward = False
@@ -51,19 +54,31 @@ class EmptySteps:
         self._hooks.callback(self.end)
         self._hooks.override(accelerator, "clip_grad_norm_", self._clip)
 
+    @property
+    def can_repeat(self) -> bool:
+        """Whether the script has just completed an update, and the batches that it needs again were recorded."""
+        return self._has_update and len(self._batches) == self._batches.maxlen
+
+    def hold_batches(self, num_held: int) -> None:
+        """Record that the script has fetched this many batches beyond the one that it trains."""
+        self._batches = deque(self._batches, maxlen=max(num_held, 1))
+
     def record_batch(self, batch: Any) -> None:
         """Record a new batch, just before the script receives it."""
-        self.release()
+        self._forget_step()
         self._calls.is_recording = self.is_needed
         if self.is_needed:
-            self._batch = cloned(batch)
+            self._batches.append(cloned(batch))
             self._random_state = RandomState.read(self._accelerator.device)
 
     def release(self) -> None:
         """Free the memory of the recorded step."""
-        self._calls.is_recording = self.can_repeat = False
+        self._batches.clear()
+        self._forget_step()
+
+    def _forget_step(self) -> None:
+        self._calls.is_recording = self._has_update = False
         self._calls.forget()
-        self._batch = None
         self._gradients = []
 
     def close(self) -> None:
@@ -91,7 +106,8 @@ class EmptySteps:
         self._random_state.restore()
         if self._uses_backward and not self._calls.needs_graph:
             self._calls.answer(self._batch_hooks)
-        return cloned(self._batch)
+        self._batches.rotate(-1)
+        return cloned(self._batches[-1])
 
     def end(self) -> None:
         """End an empty step, also if the script has not completed it."""
@@ -118,7 +134,7 @@ class EmptySteps:
             return
         self._calls.is_recording = False
         self._calls.keep()
-        self.can_repeat = not (may_be_skipped and any(one.step_was_skipped for one in self._optimizers))
+        self._has_update = not (may_be_skipped and any(one.step_was_skipped for one in self._optimizers))
         if self._accelerator.distributed_type != DistributedType.FSDP:  # FSDP manages the memory of its gradients.
             self._gradients = [(one, one.grad) for one in self._parameters() if one.grad is not None]
 

@@ -29,7 +29,7 @@ class RunEpochs:
         self.epoch = self._progress.first_epoch
         if self.follows_count:
             self.epoch = max(self.epoch, float(self._num_complete(first_step)))
-        self.num_ended = int(self.epoch)
+        self.num_ended = self._num_complete(first_step) if self.follows_count else int(self.epoch)
         self.is_open = False  # on_epoch_begin was sent, and on_epoch_end was not
 
     def after_step(self, own_epoch: float) -> float:

@@ -8,43 +8,54 @@
 - The learner is ahead, and *holds* the count. To its callbacks, the next batch belongs to the same step.
 
 Only the learner's last step reaches ``max_steps``. A new process continues at the run's step, as if it had resumed a
-checkpoint of that step.
+checkpoint of that step. If a stop has kept it from an evaluation, it ends that step again.
 
 A run whose length is in tokens or in global steps has no such steps to share. There, each learner counts its own.
 """
 
-from transformers import TrainerState, TrainingArguments
+from typing import NamedTuple
 
-from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.protocol.learner.position import TOLERATED_STEPS, Position
 
-# Callbacks take time, so a learner that is far behind catches up over several steps, and keeps training meanwhile.
+# The script's code takes time, so a learner that is far behind keeps training while it catches up.
 MAX_EMPTY_STEPS = 100
 MAX_LEAD = 1  # of the count over the run's step, which is an estimate
 
-# Each flag of `TrainerControl`, with the prefix of its strategy and its interval.
-REQUESTS = {"should_log": "logging", "should_evaluate": "eval", "should_save": "save"}
+
+class Interruption(NamedTuple):
+    """What a checkpoint says about the way in which its process has ended."""
+
+    was_stopped: bool = False  # with the whole run, so the others have at most completed their last steps since
+    lacks_evaluation: bool = False  # It was due at the checkpoint's step.
 
 
-def first_step(member: Membership, step: int, *, has_epoch_limit: bool) -> int:
+def first_step(
+    position: Position,
+    step: int,
+    num_missed_steps: int,
+    ending: Interruption,
+    *,
+    has_epoch_limit: bool,
+    has_ended: bool,
+) -> int:
     """Return the count at which a process continues, if its checkpoint has ``step``.
 
     With ``has_epoch_limit``, Trainer's loop ends after the script's own steps.
     """
-    position = member.position
     if position.has_fixed_steps:
         return step
     if not position.shares_steps:
-        continued = step + member.num_missed_steps
+        continued = step + num_missed_steps
         # On resuming from a later step, Trainer would have too few epochs left.
         limit = max(int(position.share_of_steps * position.num_script_steps), step)
         return min(continued, limit) if has_epoch_limit else continued
+    step -= ending.lacks_evaluation and not has_ended
     num_behind = position.run_step - step
-    # If no merge is missed, the others have only started sooner, and empty steps make up for that.
-    is_late = num_behind > TOLERATED_STEPS and member.num_missed_steps > 0
-    if is_late or num_behind < -TOLERATED_STEPS:
+    # Empty steps make up for the others having started sooner, or having stopped later.
+    has_missed = num_missed_steps > (MAX_EMPTY_STEPS if ending.was_stopped and not has_ended else 0)
+    if (has_missed and num_behind > TOLERATED_STEPS) or num_behind < -TOLERATED_STEPS:
         step = position.run_step
-    return step if member.has_ended else min(step, position.num_run_steps - 1)
+    return step if has_ended else min(step, position.num_run_steps - 1)
 
 
 def next_step(position: Position, step: int) -> int:
@@ -75,40 +86,32 @@ def final_step(position: Position, step: int) -> int:
     return max(length if position.expects_end else position.named_step(length), step + 1)
 
 
-def superseded_requests(args: TrainingArguments, state: TrainerState, num_empty_steps: int) -> list[str]:
-    """Return the flags that Trainer sets now and again in the empty steps that follow, for the same weights."""
-    flags = []
-    for flag, kind in REQUESTS.items():
-        interval = getattr(state, f"{kind}_steps")
-        is_by_steps = getattr(args, f"{kind}_strategy") == "steps" and interval
-        if is_by_steps and state.global_step % interval == 0 and interval <= num_empty_steps:
-            flags.append(flag)
-    return flags
+def is_own_last(position: Position, step: int, num_steps: int) -> bool:
+    """Return whether a script of ``num_steps`` has taken its last one, although the run may have more."""
+    return position.has_fixed_steps and step >= num_steps
 
 
-def first_max_steps(member: Membership, state: TrainerState, step: int) -> int:
-    """Return the ``max_steps`` of a process that continues at ``step``."""
-    position, schedule = member.position, member.learner.schedule
+def first_max_steps(position: Position, step: int, num_steps: int, global_step: int) -> int:
+    """Return the ``max_steps`` of a process that continues at ``step``, if its script has ``num_steps``."""
     if position.has_fixed_steps:
         # A checkpoint can be newer than the run's last merge. The steps in between are repeated.
-        return state.max_steps + max(step - member.learner.global_step, 0)
+        return num_steps + max(step - global_step, 0)
     if position.has_script_length:
         return position.num_run_steps
-    by_speed = round(1 / schedule.progress_per_step) if schedule.progress_per_step else position.num_run_steps
-    return _estimate_for_tokens(position, step, by_speed)
+    per_step = position.schedule.progress_per_step
+    return _estimate_for_tokens(position, step, round(1 / per_step) if per_step else position.num_run_steps)
 
 
-def max_steps(member: Membership, state: TrainerState, step: int, *, is_last: bool) -> int:
+def max_steps(position: Position, step: int, previous: int, *, is_last: bool) -> int:
     """Return the ``max_steps`` that the script should see on its way to ``step``."""
-    position, learner = member.position, member.learner
     if position.has_fixed_steps:
-        repeats_steps = learner.schedule.steps_set_back and not is_last
-        return step + learner.total_steps - learner.clock.counted_step if repeats_steps else state.max_steps
+        repeats_steps = position.schedule.steps_set_back and not is_last
+        return step + position.num_clock_steps_left if repeats_steps else previous
     if is_last:  # Trainer and callbacks recognize the last step by this.
         return step
     if position.has_script_length:
         return max(position.num_run_steps, step + 1)
-    return _estimate_for_tokens(position, step, state.max_steps)
+    return _estimate_for_tokens(position, step, previous)
 
 
 def _estimate_for_tokens(position: Position, step: int, default: int) -> int:
