@@ -100,7 +100,7 @@ def test_callback_synchronizes_a_loop_that_is_not_a_trainer(tmp_path, scripted):
 
 def test_trainer_lookup_is_cached(tmp_path, scripted, monkeypatch):
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), eval_steps=3, save_steps=3, **BEST)
-    monkeypatch.setattr("hf_diloco.integrations.trainer.stack._trainer_frame", None)
+    monkeypatch.setattr("hf_diloco.integrations.trainer.stack._trainer_calls", None)
     trainer.train()
     assert scripted.instances[0].calls == ["join", "finish", "close"]
 

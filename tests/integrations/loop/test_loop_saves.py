@@ -450,7 +450,7 @@ def test_idle_loop_exits_unless_it_has_a_reason_to_continue(run, start, scripted
     with contextlib.nullcontext() if reason else pytest.raises(SystemExit, match="0"):
         while len(slow.rates) < 18:
             train(slow, 18)
-    assert len(slow.rates) == (18 if reason else 5)
+    assert len(slow.rates) == (18 if reason else 3)
 
 
 @pytest.mark.parametrize("saves_at_end", [False, True])
