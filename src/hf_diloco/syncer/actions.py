@@ -6,7 +6,6 @@ from dataclasses import replace
 
 from hf_diloco import timebase as time
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.link_meter import stamped
@@ -19,18 +18,13 @@ from hf_diloco.protocol.syncer.rounds import Action
 from hf_diloco.protocol.syncer.warning import Warn
 from hf_diloco.storage import events
 from hf_diloco.storage.journal import Journal
-from hf_diloco.storage.mirror.background import Mirror
-from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import SavedRun
 from hf_diloco.storage.saver import Saver
-from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.history.checkpointing import Checkpointer
 from hf_diloco.syncer.history.last_checkpoint import save_last
 from hf_diloco.syncer.history.pending_writes import Write
-from hf_diloco.syncer.history.resumption import Resumption
-from hf_diloco.syncer.pump import EventPump
-from hf_diloco.syncer.run_state import RunState
+from hf_diloco.syncer.run_state import Host, RunState
 from hf_diloco.syncer.shards.remote import Reachable, ShardLost
 
 
@@ -38,31 +32,22 @@ class ActionRunner(RunState):
     """A run that carries out what its protocol decides. Must only be used from the event loop thread."""
 
     def __init__(
-        self,
-        run_spec: RunSpec,
-        links: SyncerLinks,
-        tape: Tape,
-        run_directory: RunDirectory,
-        pump: EventPump,
-        mirror: Mirror,
-        resumption: Resumption,
-        saved: SavedRun | None = None,
-        journal: Journal | None = None,
+        self, run_spec: RunSpec, host: Host, saved: SavedRun | None = None, journal: Journal | None = None
     ) -> None:
-        super().__init__(run_spec, links, tape, run_directory, pump, resumption, saved, journal)
+        super().__init__(run_spec, host, saved, journal)
         self.saved = False
         self.has_failed = False  # An action has raised, so the protocol would wait for its result forever.
         self._actions: deque[Action] = deque()
         self._arrivals: deque[sm.UpdateArrived] = deque()  # They outlast a wait for the shards.
         earlier = saved.checkpoint.path if saved is not None else None
-        saver = Saver(run_directory, run_spec, self.state, self.initial_model, self.journal, earlier)
+        saver = Saver(host.directory, run_spec, self.state, self.initial_model, self.journal, earlier)
         self.checkpointer = Checkpointer(
             saver,
             self.shards,
             self.state,
-            tape,
+            host.tape,
             self.facts,
-            mirror,
+            host.mirror,
             spikes=self.health.spikes,
             catalog=self.catalog,
             pending=self.writes,

@@ -8,23 +8,18 @@ from torch import Tensor
 
 from hf_diloco import timebase as time
 from hf_diloco.errors import MessageError
-from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.link_meter import stamped
 from hf_diloco.storage import events
 from hf_diloco.storage.journal import Journal
-from hf_diloco.storage.mirror.background import Mirror
-from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import SavedRun
-from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.actions import ActionRunner
-from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.learners.admission import Admission
 from hf_diloco.syncer.learners.attendance import Attendance
 from hf_diloco.syncer.learners.base_model import BaseFetch
-from hf_diloco.syncer.pump import EventPump
+from hf_diloco.syncer.run_state import Host
 from hf_diloco.syncer.shards.owner import POLL_SECONDS
 
 logger = logging.getLogger(__name__)
@@ -34,18 +29,9 @@ class RunCoordinator(ActionRunner):
     """Drives the merge protocol of one training run. Must only be used from the event loop thread."""
 
     def __init__(
-        self,
-        run_spec: RunSpec,
-        links: SyncerLinks,
-        tape: Tape,
-        run_directory: RunDirectory,
-        pump: EventPump,
-        mirror: Mirror,
-        resumption: Resumption,
-        saved: SavedRun | None = None,
-        journal: Journal | None = None,
+        self, run_spec: RunSpec, host: Host, saved: SavedRun | None = None, journal: Journal | None = None
     ) -> None:
-        super().__init__(run_spec, links, tape, run_directory, pump, mirror, resumption, saved, journal)
+        super().__init__(run_spec, host, saved, journal)
         self._attendance = Attendance(self, self._handle)
         self._base_fetch: BaseFetch | None = None
 

@@ -2,6 +2,7 @@
 
 import copy
 from functools import partial
+from typing import NamedTuple
 
 from hf_diloco import timebase as time
 from hf_diloco.links.base import SyncerLinks
@@ -16,6 +17,7 @@ from hf_diloco.storage.fragment_files import write_initial
 from hf_diloco.storage.global_model.initialization import InitialModel
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import Journal
+from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import Facts, SavedRun, read_history
@@ -43,20 +45,24 @@ from hf_diloco.syncer.status.health import RunHealth
 from hf_diloco.syncer.status.wait_report import WaitReport
 
 
+class Host(NamedTuple):
+    """The parts of a syncer process that exist before its run does."""
+
+    links: SyncerLinks
+    tape: Tape
+    directory: RunDirectory
+    pump: EventPump
+    mirror: Mirror
+    resumption: Resumption
+
+
 class RunState:
     """The parts of a run. To resume one, pass the checkpoint that ``resumption.begin`` returns as ``saved``."""
 
     def __init__(
-        self,
-        run_spec: RunSpec,
-        links: SyncerLinks,
-        tape: Tape,
-        run_directory: RunDirectory,
-        pump: EventPump,
-        resumption: Resumption,
-        saved: SavedRun | None = None,
-        journal: Journal | None = None,
+        self, run_spec: RunSpec, host: Host, saved: SavedRun | None = None, journal: Journal | None = None
     ) -> None:
+        links, tape, run_directory, pump, _, resumption = host
         incarnation = resumption.incarnation
         self.run_spec = run_spec
         self._pump = pump

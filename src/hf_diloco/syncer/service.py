@@ -48,6 +48,7 @@ from hf_diloco.syncer.learners.admission import JoinedRun, check_learner, epochs
 from hf_diloco.syncer.phase import Phase
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.run import RunCoordinator
+from hf_diloco.syncer.run_state import Host
 from hf_diloco.syncer.shards.capacity import check_capacity, check_resharding
 from hf_diloco.syncer.shards.remote import RemoteShards
 from hf_diloco.syncer.status.bottleneck import ProcessLoad
@@ -577,9 +578,8 @@ class Syncer:
             self._reject(learner_id, str(error), is_final=True)
 
     def _coordinate(self, run_spec: RunSpec, saved: SavedRun | None = None) -> None:
-        run = RunCoordinator(
-            run_spec, self._links, self._tape, self._directory, self._pump, self.mirror, self._resumption, saved
-        )
+        host = Host(self._links, self._tape, self._directory, self._pump, self.mirror, self._resumption)
+        run = RunCoordinator(run_spec, host, saved)
         if saved is not None:
             run.tick()
         self._run = run

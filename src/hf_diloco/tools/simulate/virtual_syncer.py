@@ -26,6 +26,7 @@ from hf_diloco.syncer.guarded_links import GuardedLinks
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.run import RunCoordinator
+from hf_diloco.syncer.run_state import Host
 from hf_diloco.syncer.shards.remote import RemoteShards
 
 _CHECKPOINT_POLL_SECONDS = 0.001
@@ -90,7 +91,8 @@ class VirtualSyncer(RunCoordinator):
         pump = EventPump(links, RemoteShards(config, links, directory, tape), lambda: None)
         journal = _MemoryJournal(directory.journal, max_bytes=8 * run_spec.layout.num_parameters)
         resumption = Resumption(replace(config, total_steps=None), directory)
-        super().__init__(run_spec, links, tape, directory, pump, Mirror(config, directory), resumption, journal=journal)
+        host = Host(links, tape, directory, pump, Mirror(config, directory), resumption)
+        super().__init__(run_spec, host, journal=journal)
         self.verdicts: list[tuple[int, Verdict]] = []
         detector = self.updates.detector = _RecordingDetector(config.num_fragments, config.sync_every)
         detector.verdicts = self.verdicts
