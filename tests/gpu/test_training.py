@@ -1,5 +1,6 @@
 """Tests for training with Trainer on a GPU, using an in-process syncer."""
 
+import gc
 import re
 import shlex
 import signal
@@ -120,15 +121,18 @@ def test_training_steps_do_not_synchronize_device(run, on_arrival):
 @pytest.mark.usefixtures("one_device")
 def test_joining_does_not_retain_pinned_copy_of_model(run):
     def pinned_bytes():
-        torch.cuda.synchronize()
-        torch.empty(1, pin_memory=True)  # PyTorch counts a freed block as active until the next allocation.
-        return torch.cuda.host_memory_stats()["active_bytes.current"]
+        # In PyTorch 2.11, "active_bytes" of `host_memory_stats` never falls, so this counts the tensors themselves.
+        gc.collect()
+        pinned = [one for one in gc.get_objects() if type(one) is torch.Tensor and one.is_pinned()]
+        return sum({one.untyped_storage().data_ptr(): one.untyped_storage().nbytes() for one in pinned}.values())
 
     class AfterJoining(TrainerCallback):
         def on_train_begin(self, args, state, control, model=None, **kwargs):
             assert pinned_bytes() - before < 4 * model.num_parameters()
 
+    control = torch.empty(64, pin_memory=True)
     before = pinned_bytes()
+    assert before >= control.nbytes
     run = run()
     run.train(run.trainer(0, AfterJoining(), use_cpu=False, max_steps=1))
 
