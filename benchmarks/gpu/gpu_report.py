@@ -52,7 +52,7 @@ def _speed_rows(results: Results) -> Iterator[Row]:
         measured = f"{100 * speed:.1f} %, with plain steps of {plain['mean_step_seconds']:.2f} s"
         yield Row(f"Speed of one learner, {label}", measured, f"{100 * _MIN_SPEED:.0f} %", speed < _MIN_SPEED)
         extra_gb = (learner["reserved_bytes"] - plain["reserved_bytes"]) / 1e9
-        yield Row(f"Extra GPU memory, {label}", f"{extra_gb:.2f} GB", f"{_MAX_EXTRA_GB} GB", extra_gb > _MAX_EXTRA_GB)
+        yield Row(f"Extra GPU memory, {label}", f"{extra_gb:z.2f} GB", f"{_MAX_EXTRA_GB} GB", extra_gb > _MAX_EXTRA_GB)
 
 
 def _loss_rows(results: Results) -> Iterator[Row]:

@@ -1,6 +1,7 @@
 """Draw the manual's pictures from stored results: `python docs/tools/picture.py`. Needs matplotlib.
 
-docs/race.svg shows benchmarks/network/race.py, and the other pictures show cells of benchmarks/quality/grid.py.
+docs/race.svg shows benchmarks/network/race.py, and docs/gpu-loss.svg shows benchmarks/gpu/gpu_table.py.
+The other pictures show cells of benchmarks/quality/grid.py.
 """
 
 import statistics
@@ -11,9 +12,11 @@ from pathlib import Path
 import matplotlib.pyplot as plt
 
 DOCS = Path(__file__).parents[1]
+sys.path.insert(0, str(DOCS.parent / "benchmarks" / "gpu"))
 sys.path.insert(0, str(DOCS.parent / "benchmarks" / "network"))
 sys.path.insert(0, str(DOCS.parent / "benchmarks" / "quality"))
 
+from gpu_report import newest_results  # noqa: E402
 from race import parse_options, race, stored_run  # noqa: E402
 from race_results import Result  # noqa: E402
 from race_scenario import FAST, SLOW, VERY_SLOW  # noqa: E402
@@ -109,6 +112,20 @@ def draw_rates() -> plt.Figure:
     return figure
 
 
+def draw_gpu_curves() -> plt.Figure:
+    """Return a figure with the script's own evaluations on a GPU, which use a small sample."""
+    figure, axis = plt.subplots(figsize=(6, 3.5), layout="constrained")
+    results = newest_results(DOCS.parent / "benchmarks" / "gpu" / "results.jsonl")
+    for name, color in zip(("one machine", "4 learners", "8 learners"), CURVE_COLORS, strict=True):
+        if name in results:
+            axis.plot(*zip(*results[name]["curve"], strict=True), "-o", markersize=3, color=color, label=name)
+    axis.set(xlim=(0, None), xlabel="Steps of the recipe", ylabel="Loss on 64 held-out examples")
+    axis.set_title("Pre-training 100 M parameters on one H200", fontsize=11)
+    axis.spines[["top", "right"]].set_visible(False)
+    axis.legend(frameon=False)
+    return figure
+
+
 def main() -> None:
     """Write the pictures."""
     colored = ["text.color", "axes.labelcolor", "axes.edgecolor", "xtick.color", "ytick.color"]
@@ -118,6 +135,7 @@ def main() -> None:
         "race.svg": draw_race(race(parse_options([]), stored_run)),
         "long-run.svg": draw_curves(),
         "rates.svg": draw_rates(),
+        "gpu-loss.svg": draw_gpu_curves(),
     }
     for name, figure in figures.items():
         figure.savefig(DOCS / name, transparent=True, metadata={"Date": None, "Creator": None})

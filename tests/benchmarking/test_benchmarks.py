@@ -79,6 +79,12 @@ def test_friend_that_would_deliver_too_late_delays_neither_the_model_nor_the_pla
     assert figures(output, "written at #") + figures(output, "plan expects #") == pytest.approx([200, 200], rel=0.05)
 
 
+def test_manual_shows_the_stored_gpu_results(tmp_path):
+    table = run_benchmark("gpu_table.py --report", tmp_path, may_miss_target=True).strip()
+    assert "Held-out loss, 4 learners" in table
+    assert table in (Path(__file__).parents[2] / "docs" / "benchmarks.md").read_text(encoding="utf-8")
+
+
 def test_gpu_benchmark_is_rehearsed_on_the_cpu(tmp_path):
     command = "gpu_table.py loss-1 pair --tiny --results results.jsonl --work-dir work"
     output = run_benchmark(command, tmp_path, may_miss_target=True)
