@@ -27,6 +27,7 @@ SEEDS = {
     "a learner returns from a stop before the other": 70139,
     "a loop that accumulates by hand returns near the end": 1039,
     "a loop that accumulates by hand resumes two batches before the end of an epoch": 61075,
+    "a loop that accumulates by hand ends each epoch with a short step": 8152004,
     "a slow loop completes its steps alone": 20,
     "two machines divide three batches with an auxiliary loss": 199,
     "loops have few passes over a stream": 53923,

@@ -24,7 +24,13 @@ from hf_diloco.integrations.shared.division.decision import BatchDivision, Verdi
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.saving.model_files import ConfigFiles, model_files
 from hf_diloco.integrations.shared.saving.results import Result
-from hf_diloco.integrations.shared.schedules import ScheduleFollower, check_scheduler, has_set_rate
+from hf_diloco.integrations.shared.schedules import (
+    ScheduleFollower,
+    check_scheduler,
+    declared_steps,
+    has_set_rate,
+    unwrap,
+)
 from hf_diloco.integrations.shared.setup.arguments import check_optimizer, refuse_pruning
 from hf_diloco.integrations.shared.setup.joined import mark_joined
 from hf_diloco.integrations.shared.setup.rank_store import is_first_rank
@@ -165,6 +171,7 @@ class Membership:
             self.learner = Follower(parameters, plugin, ranks=self._ranks, optimizer=self._optimizer)
         self.position = self.learner.position
         self.position.num_script_steps = script.total_steps or 0
+        self.position.num_scheduled_steps = declared_steps(scheduler, "num_training_steps") // unwrap(scheduler)[1]
         self.position.phases = script.phases
         self.learner.flush_count = self.token_counter.flush
         self.data.attach(model, self.learner, own_epoch)

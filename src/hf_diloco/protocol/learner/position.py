@@ -26,6 +26,7 @@ class Position:
         self.unit = Unit.STEPS
         self.length = 0  # in that unit, except that epochs are counted in positions of the data
         self.num_script_steps = 0  # that the script takes on its own, if it has declared them
+        self.num_scheduled_steps = 0  # that its scheduler is built for, if that is known
         self.phases = (0, 0)  # the steps of its warm-up and final decay, or 0 for a phase that is a share of the run
         self.num_by_hand = 1  # See `StepSpec`. A loop updates this while it counts its first batches.
         self.num_read = 0  # positions that the whole run has read, according to this learner's leases
@@ -182,7 +183,18 @@ class Position:
     @property
     def script_step(self) -> int:
         """The optimizer steps that match :attr:`schedule_step`, which by epochs counts the steps that were declared."""
-        return self.schedule_step // (self.num_by_hand if self.is_by_epochs else 1)
+        step, by_hand = self.schedule_step, self.num_by_hand
+        if not self.is_by_epochs or by_hand == 1:
+            return step
+        # The scheduler's length shows whether the last batches of each epoch make a step of their own.
+        spec = self._plan.spec
+        assert spec.epoch_size is not None
+        assert spec.num_epochs is not None
+        num_declared, num_updates = self._own.steps_until(spec.epoch_size), self.num_scheduled_steps / spec.num_epochs
+        if num_updates not in (num_declared // by_hand, math.ceil(num_declared / by_hand)) or not num_updates:
+            return step // by_hand
+        num_epochs, offset = divmod(step, num_declared)
+        return num_epochs * int(num_updates) + offset // by_hand
 
     @property
     def shown_step(self) -> int:
@@ -220,7 +232,7 @@ class Position:
         by_hand = self.num_by_hand
         # The only learner repeats the rates of the steps that it has lost.
         if schedule.num_datasets or schedule.recipe_steps or self._clock.global_step * by_hand < step:
-            step = by_hand * self._with_phases(step // by_hand, total // by_hand)
+            step = by_hand * self._with_phases(step // by_hand, total // by_hand) + step % by_hand
         return max(min(step, total - 1), 0)
 
     def _with_phases(self, step: int, total: int) -> int:
