@@ -110,6 +110,9 @@ class Comparison:
             # While another script is still searching for its batch, that one may briefly be the recipe's.
             if self._recipe.finds_batch_size and not differs:
                 continue
+            # The batch of a machine that leaves before its first step was the recipe's until then, as the others hear.
+            if script.has_warned("began with a recipe's batch") and not differs:
+                continue
             if len(script.attempt.steps) > _MAX_STEPS_TO_WARN and differs != script.has_warned(_OTHER_BATCH):
                 yield f"warning: {script.process.name} {'does not warn' if differs else 'warns'} of its batch"
             elif script.has_warned(_OTHER_BATCH) and not any(one.has_warned("recipe") for one in self._job.syncers):

@@ -6,7 +6,7 @@ from fault_simulation.scheduler import scheduler
 from fault_simulation.services import hf_diloco
 
 from hf_diloco.storage.rollback import all_checkpoints, stored_scale
-from recipes.job import Job
+from recipes.job import Job, Script
 
 
 def none(job: Job) -> None:
@@ -70,7 +70,7 @@ def lost_run(job: Job) -> None:
         step_size = job.recipe_that_counts().step_size
         by_batch = sorted(job.scripts, key=lambda script: script.attempt.recipe.step_size != step_size)
         # The manual asks for a learner with a checkpoint to connect first.
-        first, *others = sorted(by_batch, key=lambda script: not script.has_said("its checkpoint is saved"))
+        first, *others = sorted(by_batch, key=lambda script: not _has_checkpoint(script))
         attempt = job.join(first.attempt.machine).attempt
         job.wait_until(lambda: attempt.steps)
         for script in others:
@@ -99,6 +99,11 @@ def other_budget(job: Job) -> None:
     job.wait_until(refused.exited.is_set)
     if refused.has_said("same token budget"):
         job.join(late)
+
+
+def _has_checkpoint(script: Script) -> bool:
+    directory = script.attempt.directory
+    return any(directory.glob("step_*")) or any(directory.rglob("checkpoint-*"))
 
 
 def _wait_for_event(job: Job) -> bool:
