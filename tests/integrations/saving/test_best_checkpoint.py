@@ -590,7 +590,7 @@ def test_summary_leads_to_the_best_model_after_early_stopping(run, loads_best):
     text = summary(run)
     assert "accuracy 0.9000 (the global model at step 4)" in text
     assert ("`hf-diloco export` gives the last model" in text) == loads_best
-    assert ("holds the last model" in text) == len(exported_by(text)) == (not loads_best)
+    assert ("does not hold the model that the script selected" in text) == len(exported_by(text)) == (not loads_best)
     assert "Last evaluation by the script, before the last merges" in text
     assert "local parameters" not in text
     assert "--extend" not in text

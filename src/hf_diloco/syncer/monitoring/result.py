@@ -48,7 +48,7 @@ def selection_lines(status: Status, model_dir: Path | None) -> list[str]:
     lines = best_model_lines(status, shorter(model_dir.parent.resolve()) if model_dir else None)
     is_explained = selected_score(status) or undecided_rival(status)
     if lines and model_dir and status.script_results.selected[0].model != "final" and not is_explained:
-        lines.append(f"{shorter(model_dir)} holds the last model, not the one that the script selected.")
+        lines.append(f"{shorter(model_dir)} does not hold the model that the script selected.")
     if model_dir and not lines:
         lines = _lowest_loss_lines(status, other_lowest_losses(status), shorter(model_dir.parent.resolve()))
     return [*lines, *lost_score_lines(status)]
