@@ -497,7 +497,7 @@ class Syncer:
         run = self._run
         frozen = run.initial_model.auxiliary.tensors
         shapes = {name: tuple(frozen[name].shape) for name in names if name in frozen}
-        if not shapes or not run.rounds.has_values or run.view.phase not in MERGING:
+        if not shapes or not run.view.has_values or run.view.phase not in MERGING:
             return False
         run_spec = run.run_spec.with_parameters(shapes)
         try:

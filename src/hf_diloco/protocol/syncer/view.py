@@ -33,6 +33,11 @@ class RoundsView:
         return self._rounds.started
 
     @property
+    def has_values(self) -> bool:
+        """Whether the initial model has been saved."""
+        return self._rounds.has_values
+
+    @property
     def phase(self) -> RunPhase:
         return self._rounds.phase
 
