@@ -190,12 +190,14 @@ class ActionRunner(RunState):
         if self._may_checkpoint():
             self.checkpointer.begin_if_due(now)
 
-    def save(self) -> None:
+    def save(self, *, resumes: bool = False) -> None:
         """Write a full-model checkpoint before shutdown, and set :attr:`saved` on success.
+
+        Pass ``resumes`` if the run continues from it at once.
 
         Raises:
             AbandonedWriteError: A disk does not take it, and waiting cannot help or is no longer allowed.
         """
         if self.saved or not self.initial_model.complete:
             return
-        self.saved = save_last(self, self.checkpointer, self._wait)
+        self.saved = save_last(self, self.checkpointer, self._wait, resumes=resumes)

@@ -519,7 +519,7 @@ class Syncer:
         logger.info("[syncer · step %d] Adding %d unfrozen parameters (the first: %r).", run.step, len(names), names[0])
         for member in run.view.members.connected():
             self._links.drop(member.learner_id, _EXTENDING)
-        run.save()
+        run.save(resumes=True)
         if not run.saved:  # The syncer was stopped while a shard was missing.
             return
         saved = latest_run(self._directory)

@@ -102,7 +102,7 @@ def test_dataloader_per_epoch_is_rejected_and_trains_by_steps(run, accelerator, 
 
 
 @pytest.mark.parametrize("finds_unused", [True, False])
-def test_parameters_frozen_for_one_epoch(run, accelerator, capsys, finds_unused):
+def test_parameters_frozen_for_one_epoch(run, accelerator, caplog, finds_unused):
     handlers = [DistributedDataParallelKwargs(find_unused_parameters=finds_unused)]
     script = Script(accelerator(run := run(), kwargs_handlers=handlers))
     before = script.model[0].weight.clone()
@@ -110,12 +110,10 @@ def test_parameters_frozen_for_one_epoch(run, accelerator, capsys, finds_unused)
     train(script)
     assert torch.equal(script.model[0].weight, before)
     script.model.requires_grad_(True)
-    if finds_unused:
-        train(script, 2)
-        assert_holds_global(run, script.model)
-        assert not torch.equal(script.model[0].weight, before)
-    else:
-        assert_rejected(capsys, lambda: train(script), "with a learning rate of 0")
+    train(script, 2)
+    assert_holds_global(run, script.model)
+    assert not torch.equal(script.model[0].weight, before)
+    assert "out of date" not in caplog.text  # The model has batch norm statistics.
 
 
 def test_refused_loop_with_frozen_parameters_reports_the_first_reason(run, accelerator, monkeypatch):

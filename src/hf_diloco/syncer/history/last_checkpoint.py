@@ -8,8 +8,11 @@ from hf_diloco.syncer.merge.unrepaired import warn_if_unrepaired
 from hf_diloco.syncer.run_state import RunState
 
 
-def save_last(run: RunState, checkpointer: Checkpointer, wait: Wait) -> bool:
-    """Write a checkpoint with all fragments. Return False if the syncer is stopped while a shard is missing."""
+def save_last(run: RunState, checkpointer: Checkpointer, wait: Wait, *, resumes: bool) -> bool:
+    """Write a checkpoint with all fragments. Return False if the syncer is stopped while a shard is missing.
+
+    If the run ``resumes`` at once, its learners have yet to deliver their buffers, and no model is judged.
+    """
     run.updates.cancel_unstarted()
     wait(lambda: not run.updates.is_merging or (Write.JOURNAL in run.writes and run.tape.gives_up()))
     if run.updates.is_merging:  # The parameters in memory contain a merge that no learner has seen.
@@ -36,11 +39,13 @@ def save_last(run: RunState, checkpointer: Checkpointer, wait: Wait) -> bool:
     if run.shared_progress.measure.num_recipe_steps:
         scale = scale.ending(run.merged_step, run.step)
     run.overlap.measure()
-    run.auxiliary.finish()
+    if not resumes:
+        run.auxiliary.finish()
     run.score_reports.poll()
     checkpointer.write_complete(remote, scale)
     run.score_reports.poll()
-    warn_if_unrepaired(run.view, run.directory, run.tape)  # after old checkpoints are deleted
+    if not resumes:
+        warn_if_unrepaired(run.view, run.directory, run.tape)  # after old checkpoints are deleted
     return True
 
 
