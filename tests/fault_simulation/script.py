@@ -172,7 +172,7 @@ class Script:
                 model,
                 DiLoCoPlugin(syncer=self.job.address, learner_id=self.learner_id, token="ab" * 32),
                 script,
-                is_training=lambda: True,
+                is_training=lambda frame: True,
                 source=None if self.scenario.data == "own" else lambda group: self._source(saved),
             )
         self._before_join(member)

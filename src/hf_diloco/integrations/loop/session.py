@@ -113,7 +113,7 @@ class LoopSession:
             setup.plugin,
             script,
             link=setup.link() if setup.link else None,
-            is_training=lambda: setup.accelerator is not None,  # until close()
+            is_training=lambda frame: setup.accelerator is not None,  # until close()
             source=self._source if setup.distributes else None,
             own_epoch=lambda: getattr(setup.dataloader, "iteration", 0),
         )

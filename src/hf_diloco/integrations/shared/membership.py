@@ -7,6 +7,7 @@ import warnings
 import weakref
 from collections.abc import Callable
 from dataclasses import replace
+from types import FrameType
 from typing import Any
 
 from accelerate.optimizer import AcceleratedOptimizer
@@ -88,7 +89,7 @@ class Membership:
         plugin: The syncer's address and this learner's id.
         script: The script's length, optimizer and checkpoint.
         link: The connection to the syncer. Defaults to a network connection.
-        is_training: A function that returns whether its caller is inside the training loop. Used on preemption.
+        is_training: A function that returns whether a stack frame, or else its caller, is inside the training loop.
         source: A function that returns the training data ``Source``, or None if the data is not distributed.
         own_epoch: A function that returns the script's epoch. Used to measure overlap if the data is not distributed.
         known_loss: What the type of the trainer says about dividing the device batch.
@@ -104,7 +105,7 @@ class Membership:
         script: JoiningScript,
         *,
         link: LearnerLink | None = None,
-        is_training: Callable[[], bool],
+        is_training: Callable[[FrameType | None], bool],
         source: DescribeSource | None = None,
         own_epoch: Callable[[], int] = lambda: 0,
         known_loss: Verdict | None = None,
@@ -115,7 +116,7 @@ class Membership:
         rename_started_run(plugin.learner_id)
         self._is_training = is_training
         self._thread = threading.get_ident()
-        self.preemption = Preemption(lambda _: is_training())
+        self.preemption = Preemption(is_training)
         self.heartbeat = Heartbeat()
         self._plugin = plugin
         scheduler = script.scheduler
@@ -440,7 +441,7 @@ def _check_alone(plugin: DiLoCoPlugin) -> None:
     other = _memberships.get((plugin.syncer, plugin.learner_id))
     if other is None or other.has_ended:
         return
-    if other._is_training():
+    if other._is_training(None):
         raise ConfigError(
             f"This process is already learner {plugin.learner_id} of the run at {plugin.syncer}, and a run trains one "
             "model. Wrap several models in one module with one optimizer, or start a syncer for each model and "

@@ -122,7 +122,7 @@ class TrainerAdapter:
             self._plugin,
             describe_script(trainer, objects, follows_length=bool(self._num_epochs)),
             link=make_link() if make_link else None,
-            is_training=lambda: serves(callback()),  # the signal handler outlives a train() that raises
+            is_training=lambda frame: serves(callback(), frame),  # the signal handler outlives a train() that raises
             source=partial(trainer_source, trainer, dataloader) if self._distributes else None,
             own_epoch=lambda: int(state.epoch or 0),
             known_loss=known_loss(trainer),

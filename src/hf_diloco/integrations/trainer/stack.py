@@ -3,6 +3,7 @@
 import sys
 import traceback
 from collections.abc import Iterator, Mapping
+from types import FrameType
 from typing import Any
 
 from transformers import Trainer, TrainerCallback
@@ -19,14 +20,14 @@ def resumed_from() -> str | None:
     return next((variables[name] for variables in _trainer_calls() if name in variables), None)
 
 
-def serves(callback: TrainerCallback | None) -> bool:
-    """Return whether the caller, which may be a signal handler, is running inside a Trainer that has this callback."""
-    handlers = (getattr(variables["self"], "callback_handler", None) for variables in _trainer_calls())
+def serves(callback: TrainerCallback | None, frame: FrameType | None) -> bool:
+    """Return whether ``frame``, or else the caller, is running inside a Trainer that has this callback."""
+    handlers = (getattr(variables["self"], "callback_handler", None) for variables in _trainer_calls(frame))
     return any(callback in handler.callbacks for handler in handlers if handler is not None)
 
 
-def _trainer_calls() -> Iterator[Mapping[str, Any]]:
+def _trainer_calls(start: FrameType | None = None) -> Iterator[Mapping[str, Any]]:
     """Yield the local variables of each method of a Trainer on the call stack. Trainers can be nested."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
+    for frame, _ in traceback.walk_stack(start or sys._getframe()):
         if isinstance(frame.f_locals.get("self"), Trainer):
             yield frame.f_locals
