@@ -513,6 +513,8 @@ class History:
     ancestry: Ancestry = field(default_factory=Ancestry)
     lost_until: int = 0  # see Facts
     resumed_joins: list[events.Join] = field(default_factory=list)  # those that reported the tokens of a checkpoint
+    # By learner and process, the tokens that it had trained when it left. None is the checkpoint's process.
+    tokens_at_leave: dict[tuple[int, str | None], int] = field(default_factory=dict)
     training: events.Training | None = None  # the latest
     states: list[events.State] = field(default_factory=list)
     recipe: RecipeBatch | None = None  # This replaces the checkpoint's.
@@ -542,9 +544,8 @@ class History:
                         self.sites[event.learner_id] = event.site
                     if event.saved_tokens:
                         self.resumed_joins.append(event)
-                case events.Leave(for_good=True):
-                    self.known_learners.discard(event.learner_id)
-                    self.gone_learners.add(event.learner_id)
+                case events.Leave():
+                    self._record_leave(event)
                 case events.Round():
                     self.merges.append(event)
                     if any(update.diverged_at is None for update in event.participants):  # It took an outer step.
@@ -583,6 +584,12 @@ class History:
                     if self.setbacks.stop_reason:  # The user has been told, and may have changed the recipe since.
                         self.setbacks = Setbacks()
         return self
+
+    def _record_leave(self, event: events.Leave) -> None:
+        self.tokens_at_leave[event.learner_id, self.processes.get(event.learner_id)] = event.tokens_trained
+        if event.for_good:
+            self.known_learners.discard(event.learner_id)
+            self.gone_learners.add(event.learner_id)
 
     def _adopt(self, ancestry: Ancestry) -> None:
         """Take over forks that the checkpoint lacks, which happens if the base checkpoint after it is damaged."""
