@@ -41,12 +41,13 @@ class Observer(TrainerCallback):
 
     def on_optimizer_step(self, args, state, control, **kwargs):
         self._seen["trained"].append(state.global_step)
+        # A count cannot go back when the estimate of the run's step does, and the last empty steps need not wait.
+        self._seen["lead"].append(state.global_step - max(self._seen["estimate"], default=state.global_step))
 
     def on_step_end(self, args, state, control, **kwargs):
         self._seen["end"].append(state.global_step)
         self._seen["max_steps"].append(state.max_steps)
-        if state.global_step < state.max_steps:
-            self._seen["lead"].append(state.global_step - recipe_step(state.global_step))
+        self._seen["estimate"].append(recipe_step(state.global_step))
 
     def on_log(self, args, state, control, logs, **kwargs):
         if "loss" in logs:
