@@ -371,9 +371,9 @@ class Ledger:
             for process, num_tokens in join.saved_tokens.items():
                 self.account(join.learner_id).count_trained(process, num_tokens)
         if history.final:  # A learner may report its last step after the final checkpoint.
-            for (learner_id, process), num_tokens in history.tokens_at_leave.items():
+            for (learner_id, leaver), num_tokens in history.tokens_at_leave.items():
                 account = self.account(learner_id)
-                account.count_trained(process or account.incarnation, num_tokens)
+                account.count_trained(leaver or account.incarnation, num_tokens)
         for learner_id, incarnation in history.processes.items():
             if history.final:
                 self.account(learner_id).connect(incarnation)
