@@ -53,6 +53,8 @@ REVERTS = {
     "a missing score selects an earlier model": (
         "wrong model:",
         Edit("syncer/learners/score_reports.py", "stage.is_open or self._rounds.phase is RunPhase.TRAINING", "False"),
+        # The earlier model is seldom an exact copy here, which alone would keep it from being selected.
+        Edit("syncer/status/scores.py", " and kept.is_exact and not kept.has_other_buffers)", ")"),
     ),
     "a diverging recipe never ends": (
         "does not end",
