@@ -54,6 +54,11 @@ def test_diverging_run_ends_however_often_its_syncer_restarts():
 
 
 @pytest.mark.long
+def test_run_waits_for_a_site_whose_link_is_broken_when_the_others_finish():
+    assert len(simulate("result/343")) == 1
+
+
+@pytest.mark.long
 def test_rejected_delivery_does_not_wait_for_the_upload_of_a_slow_link():
     assert "The run stops without learners [1]," in output_of("2061", "--logs")
 
