@@ -24,6 +24,7 @@ from fault_simulation.world import Run, World
 from hf_diloco.errors import RunDivergedError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.storage import events
+from hf_diloco.storage.checkpoint import load_tensors
 from hf_diloco.storage.saved_run import latest_run, run_at_step
 from hf_diloco.storage.tape import read_events
 from hf_diloco.syncer.status.completeness import is_incomplete
@@ -210,5 +211,9 @@ def _check_divergence(run: Run) -> None:
     divergence = run.status().divergence
     expect(divergence is not None, "divergence: the run has finished")
     if divergence is not None and divergence.sound_step is not None:
-        tensors = run_at_step(run.directory, divergence.sound_step).tensors()
-        expect(all(tensor.isfinite().all() for tensor in tensors.values()), "divergence: the checkpoint is unsound")
+        saved = run_at_step(run.directory, divergence.sound_step)
+        # Each shard keeps its own fragments, beside the coordinator's directory.
+        files = list(run.directory.path.parent.glob(f"*/*/{saved.checkpoint.path.name}/fragment-*"))
+        is_whole = len({file.name for file in files}) == saved.run_spec.layout.num_fragments
+        is_finite = all(load_tensors(file)["published"].isfinite().all() for file in files)
+        expect(is_whole and is_finite, "divergence: the checkpoint is unsound")
