@@ -59,6 +59,11 @@ def test_run_waits_for_a_site_whose_link_is_broken_when_the_others_finish():
 
 
 @pytest.mark.long
+def test_final_merges_wait_for_a_site_whose_link_breaks_after_its_last_step():
+    assert len(simulate("result/421", "result/481")) == 2
+
+
+@pytest.mark.long
 def test_rejected_delivery_does_not_wait_for_the_upload_of_a_slow_link():
     assert "The run stops without learners [1]," in output_of("2061", "--logs")
 
@@ -82,6 +87,12 @@ def test_run_begins_again_if_its_first_learner_is_cut_off_while_it_sends_a_check
 def test_long_correct_runs_stay_within_the_limits_of_the_simulation():
     # The first trains more than 1,024 steps. In the second, learners without data poll the syncer for hours.
     assert len(simulate("150406", "150314")) == 2
+
+
+@pytest.mark.long
+def test_checks_allow_a_further_short_step_and_the_short_pause_of_a_slow_learner():
+    # In the first, the run passes the end of an epoch while it holds examples for a learner that has crashed.
+    assert len(simulate("950009", "950196")) == 2
 
 
 @pytest.mark.long

@@ -1,6 +1,7 @@
 """Assembles the parts of a run, restores them from a checkpoint, and describes them for the next one."""
 
 import copy
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -159,7 +160,8 @@ class RunState:
             self.run_spec.set_training(history.training)
         self.run_spec.recipe = stored_recipe(saved, history, self.ledger)
         self._lost_until = recovery.lost_until
-        return recovery.protocol
+        sites = [account.learner_id for account in self.ledger.accounts.values() if account.has_own_steps_left]
+        return replace(recovery.protocol, unfinished_sites=sites)
 
     @property
     def outer_step(self) -> int:

@@ -23,6 +23,7 @@ from hf_diloco.protocol.pace import Pace
 from hf_diloco.protocol.sites import is_site
 from hf_diloco.protocol.syncer.damping.control import MergeMeasures
 from hf_diloco.protocol.syncer.damping.damper import Damper
+from hf_diloco.protocol.syncer.ending.awaited_sites import AwaitedSites
 from hf_diloco.protocol.syncer.ending.deliveries import Deliveries
 from hf_diloco.protocol.syncer.ending.delivery_times import DeliveryTimes
 from hf_diloco.protocol.syncer.ending.departures import Departures
@@ -113,6 +114,7 @@ class Rounds:
         self._crashes = Crashes(config, self.members, self.outer_step)
         self.damper = Damper(config, self.members, self.outer_step, rate_factor, is_from_scratch=is_from_scratch)
         self._departures = Departures(self.members, self.traffic)
+        sites = AwaitedSites(config, self.members, self.workload)
         self.open_rounds = OpenRounds(
             config,
             self.current,
@@ -125,20 +127,23 @@ class Rounds:
             self.traffic,
             self._downloads,
             self._departures,
+            sites,
         )
         self._answers = Answers(config, incarnation, self.open_rounds, self.current, self._previous)
         self._publisher = Publisher(
             self.members, self.current, self._downloads, self.open_rounds, self.shares, self._pace
         )
         phase = RunPhase.DRAINING if recovered and recovered.ended else RunPhase.TRAINING
-        self._ending = Ending(config, self.members, phase, self.workload)
+        self._ending = Ending(config, self.members, phase, self.workload, sites)
         self.delivery_times = DeliveryTimes(config, self.members, self.traffic, self.workload)
         self.deliveries = Deliveries(self.members, self.traffic, self.workload, self.delivery_times)
         self._standings = Standings(
             config, self.members, self.traffic, self.delivery_times, self._ending, self.workload
         )
         self.possible_end = PossibleEnd(self.members, num_epochs)
-        self._waits = Waits(config, self.members, self._ending, self.workload, self.deliveries, self.possible_end)
+        self._waits = Waits(
+            config, self.members, self._ending, self.workload, self.deliveries, self.possible_end, sites
+        )
         self.hangs = self._standings.hangs
         repaired_at = recovered.repaired_at if recovered else 0
         self.rivals = Rivals(self.current, self.shares, self.members, self.workload, repaired_at)
@@ -255,7 +260,7 @@ class Rounds:
 
     def eviction(self, learner_id: int, reason: str) -> ms.Goodbye | None:
         """Return the ``Goodbye`` to handle on behalf of an evicted learner, or ``None`` if it is already gone."""
-        return self._roster.eviction(learner_id, reason)
+        return self._roster.eviction(learner_id, reason, is_training=self.phase is RunPhase.TRAINING)
 
     def restore_final_step(self, outer_step: int) -> None:
         """Set the clock of a run that had ended to its last step, which may be later than its last merge."""

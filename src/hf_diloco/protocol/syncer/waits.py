@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, NEGLIGIBLE_SHARE
+from hf_diloco.protocol.syncer.ending.awaited_sites import AwaitedSites
 from hf_diloco.protocol.syncer.ending.deliveries import Deliveries
 from hf_diloco.protocol.syncer.ending.possible_end import PossibleEnd
 from hf_diloco.protocol.syncer.ending.stages import LONG_PAUSE_SECONDS, Ending, RunPhase
@@ -43,6 +44,7 @@ class Waits:
         workload: Workload,
         deliveries: Deliveries,
         possible_end: PossibleEnd,
+        sites: AwaitedSites,
     ) -> None:
         self._config = config
         self._members = members
@@ -50,6 +52,7 @@ class Waits:
         self._workload = workload
         self._deliveries = deliveries
         self._possible_end = possible_end
+        self._sites = sites
 
     def at(self, now: float, starts_at: float | None = None) -> list[Wait]:
         """Return what the run waits for. ``starts_at`` is the latest start of a run that has yet to start."""
@@ -80,7 +83,10 @@ class Waits:
         return [member for member in self._remaining() if member.activity not in FINISHED]
 
     def _for_reconnections(self, now: float) -> Iterator[Wait]:
-        for learner_id in sorted(self._members.may_return(now)):
+        sites = self._sites.undelivered(now)
+        for learner_id, until in sites.items():
+            yield Wait(learner_id, WaitReason.ONLY_READER, until)
+        for learner_id in sorted(self._members.may_return(now) - sites.keys()):
             yield Wait(learner_id, WaitReason.RECONNECTION, self._reconnects_by(self._members[learner_id]))
 
     def _reconnects_by(self, member: Member) -> float:

@@ -128,6 +128,12 @@ class Account:
         """How far a site is in its own steps, without those that are not merged."""
         return self.num_skipped_steps + round(self.merged_steps)
 
+    @property
+    def has_own_steps_left(self) -> bool:
+        """Whether the learner is a site, and any fragment lacks one of its planned steps."""
+        num_left = self.num_planned_steps - self.num_skipped_steps - self.merged_steps
+        return self.num_planned_steps > 0 and round(num_left, 6) > 0
+
     def plan_site(self, num_steps: int, outer_step: int, first_step: int, *, continues: bool) -> SiteSteps:
         """Expect a site's steps. One that ``continues`` work of unknown length begins at the run's step."""
         if not self.num_planned_steps:

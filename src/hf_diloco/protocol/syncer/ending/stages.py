@@ -8,16 +8,9 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Goodbye, Released, Send, Stop, Version
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
-from hf_diloco.protocol.syncer.membership.member_states import (
-    FINISHED,
-    IN_ROUNDS,
-    MAY_TRAIN,
-    RELEASED,
-    Activity,
-    Connection,
-    Event,
-)
-from hf_diloco.protocol.syncer.membership.members import IDLE_STEPS, RETURN_SECONDS, Member, Members
+from hf_diloco.protocol.syncer.ending.awaited_sites import AwaitedSites
+from hf_diloco.protocol.syncer.membership.member_states import FINISHED, IN_ROUNDS, MAY_TRAIN, RELEASED, Activity, Event
+from hf_diloco.protocol.syncer.membership.members import IDLE_STEPS, Member, Members
 from hf_diloco.protocol.syncer.progress.workload import Workload
 from hf_diloco.protocol.transitions import Transitions, ignored_in, next_state
 
@@ -59,12 +52,15 @@ class SaveFinal:
 class Ending:
     """Holds the phase of the run, and the events from which waits.py derives when it moves on."""
 
-    def __init__(self, config: SyncerConfig, members: Members, phase: RunPhase, workload: Workload) -> None:
+    def __init__(
+        self, config: SyncerConfig, members: Members, phase: RunPhase, workload: Workload, sites: AwaitedSites
+    ) -> None:
         self.phase = phase
         self.expects_checkpoints = False  # a learner has brought steps from an outage, so absent ones may have some too
         self._config = config
         self._members = members
         self._workload = workload
+        self._sites = sites
         self.finish_at: float | None = None  # when to stop the learners that are still training
         self._uploader: int | None = None
         self._best_holder: int | None = None  # the learner whose script will end with the best model of the run
@@ -132,7 +128,7 @@ class Ending:
         # Examples that were read are lost if their learner fails before a merge, and the others must then repeat them.
         is_by_epochs = self._workload.length.unit is Unit.EPOCHS
         awaits_data = is_by_epochs and not are_last and not self._workload.recorded.data.is_complete
-        awaits_data |= bool(finished) and self._awaits_site(finished, now)
+        awaits_data |= bool(finished) and self._sites.delay_final_merges(now)
         for member in finished:
             # The end would stop the learners that stand by to repeat an absent learner's work if it does not return.
             share = self._workload.completion(member, counts_absent=are_last)
@@ -142,17 +138,6 @@ class Ending:
                 member.transition(Event.FALLS_SHORT)
                 if share < 1 - LENGTH_TOLERANCE:  # its last steps would age, or wait for a clock that stands still
                     member.begin_delivery(now)
-
-    def _awaits_site(self, finished: Sequence[Member], now: float) -> bool:
-        """Return whether a site has yet to take its own steps. An explicit ``finish_wait_seconds`` limits that wait."""
-        if not self._config.is_automatic("finish_wait_seconds"):
-            return False
-        # A restarted syncer knows nothing about a learner that has not reconnected.
-        may_be_site = any(member.is_site for member in finished)
-        expected = [*self._members.connected(), *(self._members[who] for who in self._members.returning)]
-        expected += [member for member in self._members.fleet if _is_absent_site(member, now)]
-        unfinished = [member for member in expected if member.can_help and member.activity not in FINISHED]
-        return any(member.is_site or (may_be_site and not member.incarnation) for member in unfinished)
 
     def _give_up_on_replaced(self, now: float) -> None:
         """Stop expecting steps from silent learners whose examples the others have trained."""
@@ -221,11 +206,6 @@ class Ending:
             member.learner_id == self._best_holder and member.activity in FINISHED and member.instruction in IN_ROUNDS
             for member in self._members.connected()
         )
-
-
-def _is_absent_site(member: Member, now: float) -> bool:
-    """Return whether a site is disconnected, but within the hour that the only reader of any dataset gets."""
-    return member.is_site and member.connection is Connection.ABSENT and now < member.heard_at + RETURN_SECONDS
 
 
 def _has_delivered(member: Member) -> bool:

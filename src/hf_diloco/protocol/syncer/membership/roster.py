@@ -23,6 +23,7 @@ class Recovered:
     ended: bool = False  # the run had finished, so nothing is left to merge
     replaced_learners: Collection[int] = ()  # see `Member.has_successor`
     repaired_at: int = 0  # see `Rivals`
+    unfinished_sites: Collection[int] = ()  # whose own steps are not all merged
 
 
 @dataclass(frozen=True)
@@ -51,6 +52,7 @@ class Roster:
             member.absent_since = now
             member.absent_because = "has not reconnected since the run resumed"
             member.has_successor = learner_id in recovered.replaced_learners
+            member.is_site = learner_id in recovered.unfinished_sites
         for learner_id in set(recovered.gone_learners) - {RETIRED}:
             member = self._new_member(learner_id, "")
             member.transition(Event.LEAVES)
@@ -100,11 +102,11 @@ class Roster:
         member.upload_meter.set_layout(self._config.num_fragments, self._config.syncer_shards)
         return member
 
-    def eviction(self, learner_id: int, reason: str) -> ms.Goodbye | None:
+    def eviction(self, learner_id: int, reason: str, *, is_training: bool) -> ms.Goodbye | None:
         """Return the ``Goodbye`` of an evicted learner, or ``None`` if it is already gone."""
         member = self._members.get(learner_id)
         # A run ends when its last learner leaves permanently. After an eviction, it waits for a replacement instead.
-        is_permanent = any(
+        is_permanent = not is_training or any(
             other.connection is not Connection.LEFT and other is not member for other in self._members.values()
         )
         if member is None or member.connection is Connection.LEFT or not (member.connection in LINKED or is_permanent):

@@ -40,6 +40,7 @@ from hf_diloco.protocol.messages import (
     Version,
 )
 from hf_diloco.protocol.pace import Pace
+from hf_diloco.protocol.syncer.ending.awaited_sites import AwaitedSites
 from hf_diloco.protocol.syncer.ending.departures import Departures
 from hf_diloco.protocol.syncer.ending.stages import MERGING, RunPhase
 from hf_diloco.protocol.syncer.membership.member_states import LINKED, Connection
@@ -169,6 +170,7 @@ class OpenRounds:
         traffic: Traffic,
         downloads: Downloads,
         departures: Departures,
+        sites: AwaitedSites,
     ) -> None:
         self._last_closed = list(last_closed)  # by fragment
         self._config = config
@@ -182,6 +184,7 @@ class OpenRounds:
         self._traffic = traffic
         self._downloads = downloads
         self._departures = departures
+        self._sites = sites
         self._requests = Requests(config, traffic, shares)
         self._anchors = Anchors(members, current)
         self._queues: dict[int, list[OpenRound]] = {}  # of the fragments that have a round
@@ -285,7 +288,7 @@ class OpenRounds:
                 return
             round = self._queues.get(fragment_index, [OpenRound(NO_ROUND, fragment_index)])[0]
             num_ready = sum(self._can_ask(member, fragment_index) for member in awaited)
-            if final and not round.updates and not present and not self._members.may_return(now):
+            if final and not round.updates and not present and not self._awaited_returns(now, final=True):
                 del due[fragment_index]  # no remaining learner can have anything to merge
             elif final or num_ready + len(round.updates) >= quorum:
                 del due[fragment_index]
@@ -453,7 +456,7 @@ class OpenRounds:
         present = [member for member in self._members.present if member.can_help]
         if round.final or 0 < len(round.updates) < quorum:  # so include learners that have just reconnected or may soon
             needed = {one.learner_id for one in present if self._may_contribute(one, round)}
-            return needed | self._members.may_return(now) <= round.answered.keys()
+            return needed | self._awaited_returns(now, final=round.final) <= round.answered.keys()
         leaving = [member for member in self._departures.delivering() if member.can_help and member.present(now)]
         if any(round.has_yet_to_ask(member) for member in leaving) and self._departures.can_wait(now):
             return False
@@ -466,6 +469,11 @@ class OpenRounds:
         if len(round.updates) > round.num_late or is_rejected:
             self._set_deadlines(round, waiting, now)
         return all(now >= member.requests[index].deadline for member in waiting)
+
+    def _awaited_returns(self, now: float, *, final: bool) -> set[int]:
+        """Return the ids of the disconnected learners that a final round, or one without a quorum, waits for."""
+        returning = self._members.may_return(now)
+        return returning | self._sites.undelivered(now).keys() if final else returning
 
     def _may_contribute(self, member: Member, round: OpenRound) -> bool:
         index = round.fragment_index
