@@ -179,7 +179,10 @@ class _FinishedRun:
         if "total_tokens" in run.options or scenario.data != "table":
             return 0
         num_lacking = -scenario.num_examples % (run.options["recipe_learners"] * BATCH_SIZE)
-        return num_lacking * (run.budget // (scenario.num_examples + num_lacking))
+        num_planned_ends = run.budget // (scenario.num_examples + num_lacking)
+        # The run reads on while it holds examples for an absent learner, so it may pass the end of one more epoch.
+        has_read_ahead = any(step.epoch > num_planned_ends for step in self._world.steps[run.first_mark :])
+        return num_lacking * (num_planned_ends + has_read_ahead)
 
     def _check_budget(self) -> None:
         """Check that a run by tokens misses its length only by steps that were lost, or that it heard of too late."""

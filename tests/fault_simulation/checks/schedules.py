@@ -9,6 +9,8 @@ from fault_simulation.script import Step
 from fault_simulation.world import World
 
 _LOSE_EVENTS = ("restore", "cut_power", "fill_disk", "lose_run", "copy_directory")  # or give two runs the same key
+# The syncer announces the progress to a learner that has paused for two of its mean steps. Single steps vary by 10 %.
+_UNNOTICED_PAUSE_STEPS = 2.5
 
 
 def check_schedule(world: World) -> None:
@@ -69,14 +71,24 @@ def _check_positions_by_work(world: World) -> None:
         tolerance += num_repeated / (num_examples - num_repeated)
     for step in sorted(world.steps, key=lambda step: step.began_at):
         position = step.rates.position
-        expect(position >= reached - tolerance, f"schedule: {step} follows one at {reached:.2f}")
+        max_lag = max(tolerance, _num_examples_in_short_pause(world, step) / num_examples)
+        expect(position >= reached - max_lag, f"schedule: {step} follows one at {reached:.2f}")
         reached = max(reached, position)
         if not world.scenario.has_second_corpus:  # which slows the schedule down when it arrives
             share = num_trained / num_examples
-            expect(abs(position - share) <= tolerance, f"schedule: {step} follows {share:.0%} of the work")
+            expect(
+                share - max_lag <= position <= share + tolerance, f"schedule: {step} follows {share:.0%} of the work"
+            )
         num_trained += len(step.examples)
     num_reserved = _num_reserved_examples(world)
     expect(reached >= num_examples / (num_examples + num_reserved) - tolerance, f"schedule: it ends at {reached:.2f}")
+
+
+def _num_examples_in_short_pause(world: World, step: Step) -> int:
+    """Count what was trained in the pause before a step, as far as its learner may not have heard of it."""
+    paused_at = max((one.at for one in world.steps if one.pid == step.pid and one.at <= step.began_at), default=0.0)
+    since = max(paused_at, step.began_at - _UNNOTICED_PAUSE_STEPS * (step.at - step.began_at))
+    return sum(len(other.examples) for other in world.steps if other.at > since and other.began_at < step.began_at)
 
 
 def _num_repeated_after_evaluations(world: World) -> int:
