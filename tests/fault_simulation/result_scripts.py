@@ -4,6 +4,7 @@ import json
 import math
 from typing import Any
 
+import msgspec
 import numpy as np
 from transformers import TrainerState
 
@@ -32,7 +33,7 @@ class SelectingScript(Script):
         self._best = BestCheckpoint(self._trainer)
         if (path := self.output_dir / "best.json").exists():
             score = Score(*json.loads(path.read_text()))
-            self._select(score._replace(weights=WeightsId(*score.weights)))
+            self._select(score._replace(weights=msgspec.convert(score.weights, WeightsId)))
 
     def _select(self, score: Score) -> None:
         self._best.score, self._trainer.state.best_model_checkpoint = score, score.checkpoint

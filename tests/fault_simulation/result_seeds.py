@@ -28,7 +28,7 @@ from hf_diloco.storage.checkpoint import load_tensors
 from hf_diloco.storage.saved_run import latest_run, run_at_step
 from hf_diloco.storage.tape import read_events
 from hf_diloco.syncer.status.completeness import is_incomplete
-from hf_diloco.syncer.status.scores import selected_score
+from hf_diloco.syncer.status.scores import missing_best, selected_score
 
 PREFIX = "result/"
 _SCRIPTS = (SelectingScript, SiteScript, SelectingScript, DivergingScript, SelectingScript, SiteScript)
@@ -126,6 +126,8 @@ def operate(world: World, seed: str) -> None:
     if selected := selected_score(run.status()):  # This holds whatever the exit code is.
         final = _cost_of(run, latest_run(run.directory).tensors())
         expect(selected.cost <= final, f"wrong model: one that scores {selected.cost} replaces the final {final}")
+    if missing := missing_best(run.status()):  # No death of a learner loses the global weights that it has evaluated.
+        expect(not missing.weights.fragment_steps, f"lost model: the syncer has not rebuilt {missing}")
     if script is DivergingScript:
         _check_divergence(run)
     elif is_incomplete(run.status()):

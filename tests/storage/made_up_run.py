@@ -17,6 +17,7 @@ from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import Facts, latest_run
 from hf_diloco.storage.saver import Saver
 from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.history.rebuilding import rebuild_evaluated
 
 NUM_FRAGMENTS, FRAGMENT_PARAMETERS = 3, 128
 
@@ -35,7 +36,9 @@ class MadeUpRun:
         self.initial_model.restore({"frozen": torch.zeros(frozen_values)}, {}, ())
         self.tape = Tape(self.directory.tape, self.stopping)
         self.journal = Journal(self.directory.journal)
-        self.saver = Saver(self.directory, self.run_spec, self.state, self.initial_model, self.journal)
+        self.saver = Saver(
+            self.directory, self.run_spec, self.state, self.initial_model, self.journal, rebuild_evaluated
+        )
         self.step = 0
         self.published: dict[tuple[int, Version], torch.Tensor] = {}
 

@@ -367,6 +367,10 @@ class Leader(Rank):
         """Identifies the global model that this learner holds."""
         steps = [version.outer_step if version else 0 for version in self.versions]
         weights = ms.WeightsId.of_fragments(steps, [fragment.digest for fragment in self._state.fragments])
+        # The journal has no copy that was rounded for a slow link, and no merge of another syncer shard.
+        is_rounded = any(fragment.rounding for fragment in self._state.fragments)
+        if not is_rounded and self._welcome is not None and self._welcome.syncer_shards == 1:
+            weights = weights._replace(fragment_steps=tuple(steps))
         return weights._replace(incarnation=max(version.incarnation if version else 0 for version in self.versions))
 
     def update_files(self, files: Mapping[str, bytes]) -> None:

@@ -51,6 +51,7 @@ class ReportingLink:
         self.best_model: ms.BestModel | None = None
         self._link = link
         self._report: ms.ScriptEvaluated | None = None
+        self._evaluation: ms.EvaluationBegins | None = None  # Its score is still to come.
         self._unfrozen: ms.Unfrozen | None = None
         self._first_syncer = 0
         self._release: ms.Released | None = None  # on the current connection
@@ -96,7 +97,7 @@ class ReportingLink:
     def report(self, report: ms.ScriptEvaluated) -> None:
         """Send a report without waiting. During an outage, only the latest one is kept."""
         self._report = replace(report, first_syncer=self._first_syncer)
-        self._link.send(self._report)
+        self.send(self._report)
         if report.latest is not None and report.latest.model == "final" and not report.loads_best:
             self.expects_last_evaluation = False
             if not self.expects_amendment:
@@ -197,7 +198,11 @@ class ReportingLink:
         self._link.open()
 
     def send(self, message: ms.Message, payload: Tensor | None = None) -> None:
-        if isinstance(message, ms.Goodbye) and message.for_good and self._has_final_model:
+        if isinstance(message, ms.EvaluationBegins):
+            self._evaluation = message
+        elif isinstance(message, ms.ScriptEvaluated | ms.Evaluated):
+            self._evaluation = None
+        elif isinstance(message, ms.Goodbye) and message.for_good and self._has_final_model:
             self._stays_open = self.expects_last_evaluation or self.expects_amendment
             message = replace(message, will_evaluate=self.expects_last_evaluation, will_amend=self.expects_amendment)
             message = replace(message, may_skip_evaluation=self.outlives_learner)
@@ -215,7 +220,7 @@ class ReportingLink:
             case Received(message=ms.Welcome() as welcome):
                 self.incarnation = welcome.incarnation
                 self._first_syncer = self._first_syncer or welcome.incarnation
-                for report in (self._report, self._unfrozen):
+                for report in (self._report, self._evaluation, self._unfrozen):
                     if report is not None:
                         self._link.send(report)
             case Received(message=ms.BestModel() as best_model):

@@ -51,7 +51,7 @@ _VARIANT_NAME = re.compile(r"step-([0-9]{8,})-[0-9a-f]{16}")
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A checkpoint whose files passed checksum verification."""
+    """The metadata and the small files of a checkpoint."""
 
     path: Path
     outer_step: int
@@ -172,6 +172,12 @@ def _read_index(path: Path) -> tuple[int, dict[str, Any], dict[str, Any]]:
     if path.name != step_name(outer_step) and not _VARIANT_NAME.fullmatch(path.name):
         raise DiLoCoError(f"{path} holds the checkpoint of step {outer_step}. Rename it to {step_name(outer_step)}.")
     return outer_step, checksums, meta
+
+
+def open_checkpoint(path: Path) -> Checkpoint:
+    """Read a checkpoint without verifying its files. Raise ``DiLoCoError`` if the index is invalid."""
+    outer_step, _, meta = _read_index(path)
+    return Checkpoint(path, outer_step, meta, {file.name: file.read_bytes() for file in path.glob("files/*")})
 
 
 def load_checkpoint(path: Path) -> Checkpoint:

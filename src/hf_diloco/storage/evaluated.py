@@ -12,7 +12,7 @@ import msgspec
 from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.messages import Version, WeightsId
-from hf_diloco.storage.catalog.catalog import StoredWeights, checkpoint_of
+from hf_diloco.storage.catalog.catalog import StoredWeights, checkpoint_of, source_of
 from hf_diloco.storage.checkpoint import checkpoints_with_variants, delete_checkpoint, read_meta, step_name
 from hf_diloco.storage.files import exists, link_tree
 from hf_diloco.storage.fragment_files import is_complete
@@ -47,6 +47,8 @@ def _describe(outer_step: int, path: Path) -> StoredWeights | None:
         written_for=msgspec.convert(facts.get("written_for", ()), tuple[WeightsId, ...]),
         is_final=bool(facts.get("final")),
         has_other_buffers=has_changing_buffers and not facts.get("final"),
+        fragment_steps=tuple(steps),
+        is_rebuilt=bool(meta.get("is_rebuilt")),
     )
 
 
@@ -56,19 +58,37 @@ def stored_in(directory: RunDirectory) -> list[StoredWeights]:
     return stored_weights(directory.evaluated, *others)
 
 
-def keep_evaluated(directory: RunDirectory, wanted: Collection[WeightsId], *, releases_others: bool = True) -> None:
-    """Link the checkpoints of the wanted weights into ``evaluated/``, and delete the others there."""
+def keep_evaluated(
+    directory: RunDirectory, wanted: Collection[WeightsId], *, releases_others: bool = True
+) -> list[range]:
+    """Link the checkpoints of the wanted weights into ``evaluated/``, and delete the others there.
+
+    Weights that are yet to be rebuilt get an earlier checkpoint. Return the steps of the journals that they need.
+    """
     stored = stored_in(directory) if wanted else []
-    needed = {one.path: one for weights in wanted if (one := checkpoint_of(weights, stored))}
+    needed: dict[Path, StoredWeights] = {}
+    journal_steps = []
+    for weights in wanted:
+        if found := checkpoint_of(weights, stored):
+            needed[found.path] = found
+        elif source := source_of(weights, stored):
+            needed[source.path] = source
+            journal_steps.append(range(source.outer_step, max(weights.fragment_steps) + 1))
     for _, path in checkpoints_with_variants(directory.evaluated):
         if releases_others and path not in needed:
             delete_checkpoint(path)
-    for path, checkpoint in needed.items():
-        target = directory.evaluated / step_name(checkpoint.outer_step)
-        if exists(target):
-            target = target.with_name(f"{target.name}-{checkpoint.weights.digest}")
-        if path.parent != directory.evaluated and not exists(target):
-            link_tree(path, target)
+    for checkpoint in needed.values():
+        add_evaluated(directory, checkpoint)
+    return journal_steps
+
+
+def add_evaluated(directory: RunDirectory, checkpoint: StoredWeights) -> None:
+    """Link a checkpoint into ``evaluated/``, unless it is there."""
+    target = directory.evaluated / step_name(checkpoint.outer_step)
+    if exists(target):
+        target = target.with_name(f"{target.name}-{checkpoint.weights.digest}")
+    if checkpoint.path.parent != directory.evaluated and not exists(target):
+        link_tree(checkpoint.path, target)
 
 
 def prefer_evaluated(directory: RunDirectory, path: Path) -> Path:

@@ -14,7 +14,7 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -24,12 +24,13 @@ import torch
 from torch import Tensor
 
 from hf_diloco.algorithm.codec import encoded_size
+from hf_diloco.algorithm.kernels import arithmetic_for
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.protocol.shard_messages import FragmentInfo, JournalEntry
 from hf_diloco.storage import events
 from hf_diloco.storage.checkpoint import checkpoints_by_step, step_name
 from hf_diloco.storage.files import NotWrittenError, flush
-from hf_diloco.storage.global_model.state import GlobalState
+from hf_diloco.storage.global_model.state import GlobalState, apply_journaled
 
 Place = tuple[str, int]  # file name and offset
 _OVERLAP_FROM_BYTES = 1 << 20  # smaller writes finish before the event loop's next poll
@@ -162,6 +163,21 @@ def replay_journal(directory: Path, state: GlobalState, entries: Iterable[Journa
             state.differences[index].evict()
 
 
+def after_merges(directory: Path, published: Tensor, merges: Iterable[events.Round]) -> tuple[Tensor, int]:
+    """Return a copy of a fragment with its ``merges`` up to the first unreadable one, and how many those are."""
+    size = len(published)
+    arithmetic = arithmetic_for("syncer", size)
+    value, result = new_buffer(size).copy_(published), new_buffer(size)
+    num_applied = 0
+    for merge in merges:
+        difference = read_entry(directory, merge.journal, merge.bytes_published)
+        if difference is None or not apply_journaled(arithmetic, value, difference, merge.digest, result):
+            break
+        value, result = result, value
+        num_applied += 1
+    return value, num_applied
+
+
 def read_entry(directory: Path, place: Place | None, num_bytes: int) -> Tensor | None:
     """Read a parameter difference from the journal. Return ``None`` if it is missing or truncated."""
     if place is None or num_bytes <= 0:
@@ -176,12 +192,16 @@ def read_entry(directory: Path, place: Place | None, num_bytes: int) -> Tensor |
         return None
 
 
-def prune_journal(directory: Path, checkpoints: Path, num_parameters: int = 0) -> None:
-    """Delete the journal files that neither the last two checkpoints nor learners that are behind need."""
+def prune_journal(directory: Path, checkpoints: Path, num_parameters: int = 0, spared: Collection[range] = ()) -> None:
+    """Delete the journal files that neither the last two checkpoints nor learners that are behind need.
+
+    The files of the ``spared`` steps stay in any case.
+    """
     oldest = min([*checkpoints_by_step(checkpoints)][-2:], default=0)
     num_newer_bytes = 0
     for step, path in reversed(checkpoints_by_step(directory).items()):
         num_bytes = path.stat().st_size
-        if step < oldest and (num_bytes == 0 or num_newer_bytes >= encoded_size(num_parameters, "fp32")):
+        is_needed = step >= oldest or any(step in steps for steps in spared)
+        if not is_needed and (num_bytes == 0 or num_newer_bytes >= encoded_size(num_parameters, "fp32")):
             path.unlink(missing_ok=True)
         num_newer_bytes += num_bytes

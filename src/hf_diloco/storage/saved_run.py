@@ -59,7 +59,7 @@ from hf_diloco.storage.fragment_files import (
     read_fragment,
     stored_fragments,
 )
-from hf_diloco.storage.global_model.auxiliary import of_model
+from hf_diloco.storage.global_model.auxiliary import AuxiliaryState, of_model
 from hf_diloco.storage.global_model.initialization import InitialModel
 from hf_diloco.storage.global_model.published import PublishedTensors
 from hf_diloco.storage.global_model.state import GlobalState, SavedFragment
@@ -172,14 +172,21 @@ def save_run(
         return save_checkpoint(directory, facts.outer_step, opened, meta, initial_model.files, unchanged=unchanged)
 
 
+def with_auxiliary(meta: Mapping[str, Any], state: AuxiliaryState) -> dict[str, Any]:
+    """Return a checkpoint's metadata for other buffers and frozen parameters."""
+    facts = meta["facts"] | {
+        "changed_at": state.changed_at,
+        "running_statistics": sorted(state.running),
+        "outdated_tensors": sorted(state.outdated),
+    }
+    return {**meta, "facts": facts, "has_changed_constants": bool(state.changed)}
+
+
 def amend_latest(directory: RunDirectory, model: InitialModel) -> None:
     """Replace the changed buffers and frozen parameters of the latest checkpoint atomically, and keep the rest."""
     outer_step, path = max(checkpoints_by_step(directory.checkpoints).items())
     state = model.auxiliary
-    meta: dict[str, Any] = read_meta(path) | {"has_changed_constants": True}
-    meta["facts"].update(
-        changed_at=state.changed_at, running_statistics=sorted(state.running), outdated_tensors=sorted(state.outdated)
-    )
+    meta = with_auxiliary(read_meta(path), state)
     unchanged = {file.stem: path for file in path.glob("*.safetensors") if file.stem != "changed"}
     save_checkpoint(path.parent, outer_step, [("changed", state.changed)], meta, model.files, unchanged=unchanged)
 

@@ -46,7 +46,10 @@ Remote = Callable[[], Mapping[int, RemoteFragment]]  # waits for the checkpoints
 
 
 class Saver:
-    """Writes checkpoints in the background, one at a time. Must only be used from the event loop thread."""
+    """Writes checkpoints in the background, one at a time. Must only be used from the event loop thread.
+
+    ``rebuild`` is called with each new checkpoint, for each of the evaluated weights that it was written for.
+    """
 
     def __init__(
         self,
@@ -55,8 +58,10 @@ class Saver:
         state: GlobalState,
         initial_model: InitialModel,
         journal: Journal,
+        rebuild: Callable[[Path, WeightsId], None],
         earlier: Path | None = None,
     ) -> None:
+        self._rebuild = rebuild
         self.directory = run_directory
         self._run_spec = run_spec
         self._state = state
@@ -173,16 +178,18 @@ class Saver:
             already_kept = checkpoints_by_step(self.directory.before_spike)
             keep_before_spikes(self.directory, {*already_kept, *self.spike_steps})
             # The new checkpoint replaces one of the same step, which may hold a best model.
-            keep_evaluated(self.directory, self.evaluated)
+            spared = keep_evaluated(self.directory, self.evaluated)
             if self._state.remote and self._earlier is not None:
                 keep_as_fallback(self.directory, self._earlier)
             if self._earlier is not None:
-                make_room(self.directory, self._earlier, num_owned, checkpoint_bytes)
+                make_room(self.directory, self._earlier, num_owned, checkpoint_bytes, spared)
             path = save_run(
                 directory, self._run_spec, self._state, self._initial_model, facts, earlier=self._earlier, remote=remote
             )
             shutil.rmtree(self.directory.path / INCOMING, ignore_errors=True)
-            keep_evaluated(self.directory, self.evaluated)
+            for weights in facts.written_for:
+                self._rebuild(path, weights)
+            spared = keep_evaluated(self.directory, self.evaluated)
             # After a rollback, the new checkpoint was linked from the kept one, so that is only released now.
             keep_before_spikes(self.directory, self.spike_steps)
             keep_for_rollback(self.directory, facts.outer_step, facts.scale, self._run_spec.config)
@@ -190,9 +197,9 @@ class Saver:
                 keep_as_hourly(self.directory, path)
             release_fallback(self.directory, path)
             prune_checkpoints(directory, self._run_spec.config.keep_checkpoints)
-            prune_journal(self.directory.journal, directory, num_owned)
+            prune_journal(self.directory.journal, directory, num_owned, spared)
             # The fragments of the other shards arrive before the next checkpoint starts.
-            make_room(self.directory, path, num_owned, checkpoint_bytes if self._state.remote else 0)
+            make_room(self.directory, path, num_owned, checkpoint_bytes if self._state.remote else 0, spared)
         except DiLoCoError:
             raise
         except Exception as error:  # a failed checkpoint must not end the run

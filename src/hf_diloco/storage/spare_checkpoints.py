@@ -5,6 +5,7 @@ keeps as many of them as its disk holds. Checkpoints that are kept for another r
 """
 
 import logging
+from collections.abc import Collection
 from pathlib import Path
 
 from hf_diloco.storage.checkpoint import checkpoints_by_step, delete_checkpoint
@@ -16,7 +17,13 @@ from hf_diloco.storage.run_directory import RunDirectory
 logger = logging.getLogger(__name__)
 
 
-def make_room(directory: RunDirectory, latest: Path, num_owned_parameters: int, checkpoint_bytes: int = 0) -> None:
+def make_room(
+    directory: RunDirectory,
+    latest: Path,
+    num_owned_parameters: int,
+    checkpoint_bytes: int = 0,
+    spared_journals: Collection[range] = (),
+) -> None:
     """Delete checkpoints that precede ``latest``, until a journal and a checkpoint of ``checkpoint_bytes`` fit.
 
     The regular ones go first, because the next checkpoint replaces one of them anyway.
@@ -27,4 +34,4 @@ def make_room(directory: RunDirectory, latest: Path, num_owned_parameters: int, 
             if path.name < latest.name and free_bytes(directory.path) < needed_bytes:
                 logger.info("The disk has no room to keep the checkpoint %s.", path)
                 delete_checkpoint(path)
-                prune_journal(directory.journal, directory.checkpoints, num_owned_parameters)
+                prune_journal(directory.journal, directory.checkpoints, num_owned_parameters, spared_journals)

@@ -24,6 +24,7 @@ from hf_diloco.storage.saver import Saver
 from hf_diloco.syncer.history.checkpointing import Checkpointer
 from hf_diloco.syncer.history.last_checkpoint import save_last
 from hf_diloco.syncer.history.pending_writes import Write
+from hf_diloco.syncer.history.rebuilding import rebuild_evaluated
 from hf_diloco.syncer.run_state import Host, RunState
 from hf_diloco.syncer.shards.remote import Reachable, ShardLost
 
@@ -40,7 +41,9 @@ class ActionRunner(RunState):
         self._actions: deque[Action] = deque()
         self._arrivals: deque[sm.UpdateArrived] = deque()  # They outlast a wait for the shards.
         earlier = saved.checkpoint.path if saved is not None else None
-        saver = Saver(host.directory, run_spec, self.state, self.initial_model, self.journal, earlier)
+        saver = Saver(
+            host.directory, run_spec, self.state, self.initial_model, self.journal, rebuild_evaluated, earlier
+        )
         self.checkpointer = Checkpointer(
             saver,
             self.shards,

@@ -41,7 +41,7 @@ def current_weights(member: Membership, *, is_swapped: bool) -> WeightsId:
         return WeightsId(member.learner.global_step)
     weights = member.learner.global_weights
     if is_swapped or member.holds_global:
-        return weights._replace(digest="") if member.has_edited_final_model else weights
+        return weights._replace(digest="", fragment_steps=()) if member.has_edited_final_model else weights
     return WeightsId(member.learner.global_step, incarnation=member.learner.reports.incarnation)
 
 

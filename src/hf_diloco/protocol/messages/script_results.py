@@ -13,17 +13,19 @@ RECONNECT_SECONDS = 60.0
 
 
 class WeightsId(NamedTuple):
-    """Identifies a model's weights, so that the syncer can find the checkpoint that is nearest to evaluated ones.
+    """Identifies a model's weights, so that the syncer can rebuild evaluated ones, or find the nearest checkpoint.
 
     Attributes:
         step: The mean of the steps at which the fragments were merged, or the global step of a local model.
         digest: A hash of all fragments. It is empty for a local model, and for one that a callback has edited.
         incarnation: The number of the syncer process that made the latest of those merges, or 0 if it is unknown.
+        fragment_steps: The step of each fragment's last merge, if the syncer can rebuild the weights from its journal.
     """
 
     step: float
     digest: str = ""
     incarnation: int = 0
+    fragment_steps: tuple[int, ...] = ()
 
     @classmethod
     def of_fragments(cls, steps: Sequence[int], digests: Sequence[str]) -> WeightsId:

@@ -4,11 +4,13 @@ Scores compete in *contests*. Each stage has one for the losses of ``--eval-ever
 
 1. Weights are *wanted* while a learner evaluates them, and while no better score of their contest has a checkpoint.
    Before any checkpoint is pruned, ``storage/evaluated.py`` makes theirs the content of ``evaluated/``.
-2. A checkpoint belongs to a score if it has the evaluated weights, or was written for that evaluation. The latter
-   differs from them if a merge came first, or if they were a learner's local ones. Such a *stand-in* does not replace
-   an exact model that is nearer to the evaluated weights, because its score is unknown. At the end of the run, a
+2. A checkpoint belongs to a score if it has the evaluated weights. If they name their ``fragment_steps``, the run keeps
+   an earlier checkpoint and its journal, from which they are *rebuilt* (``syncer/history/rebuilding.py``). Other
+   weights, such as a learner's local ones, get the checkpoint that was written for their evaluation. Such a *stand-in*
+   does not replace an exact model that is nearer to them, because its score is unknown. At the end of the run, a
    learner may *upload* the weights themselves (``syncer/learners/best_upload.py``), which then count as a checkpoint.
-3. A checkpoint is *due* when the global model reaches wanted weights. If the disk has no room for it, merges pause.
+3. A checkpoint is *due* when the global model reaches wanted weights. Those that can be rebuilt wait for their score.
+   If the disk has no room for a due checkpoint, merges pause.
 4. Each contest *offers* its best score that has a checkpoint. A model is therefore *released* only when a better one is
    on disk, or when a rollback undoes it. A branch begins without scores.
 5. A better score is *lost* if the run has moved on without its checkpoint, as after a crash, a rollback or a restore,
@@ -46,6 +48,8 @@ class StoredWeights(NamedTuple):
     is_final: bool = False
     # Training changes the model's buffers, and each learner has its own until it receives the final model.
     has_other_buffers: bool = False
+    fragment_steps: tuple[int, ...] = ()
+    is_rebuilt: bool = False  # No journal follows it.
 
 
 class Offer(NamedTuple):
@@ -58,9 +62,23 @@ class Offer(NamedTuple):
 
 
 def checkpoint_of(weights: WeightsId | None, stored: Sequence[StoredWeights]) -> StoredWeights | None:
-    """Return the first checkpoint that has the weights, or else the first that was written for their evaluation."""
-    exact = [one for one in stored if weights and one.weights.digest == weights.digest]
-    return next(iter(exact or [one for one in stored if weights in one.written_for]), None)
+    """Return the first checkpoint that has the weights, or else their first stand-in."""
+    if weights is None:
+        return None
+    exact = [one for one in stored if one.weights.digest == weights.digest]
+    stand_ins = [] if weights.fragment_steps else [one for one in stored if weights in one.written_for]
+    return next(iter(exact or stand_ins), None)
+
+
+def source_of(weights: WeightsId, stored: Sequence[StoredWeights]) -> StoredWeights | None:
+    """Return the latest checkpoint from which the journal can lead to the weights."""
+
+    def precedes(one: StoredWeights) -> bool:
+        if len(one.fragment_steps) != len(weights.fragment_steps) or one.is_rebuilt:
+            return False
+        return all(own <= wanted for own, wanted in zip(one.fragment_steps, weights.fragment_steps, strict=True))
+
+    return max(filter(precedes, stored), key=lambda one: one.outer_step, default=None)
 
 
 def is_exact_copy(checkpoint: StoredWeights | None, score: ScriptScore) -> bool:
@@ -98,6 +116,7 @@ class Catalog:
         self._waiting: set[WeightsId] = set()  # These are wanted, and can still get a checkpoint.
         self._reached: set[WeightsId] = set()  # These wait for their checkpoint, however long the disk takes.
         self._missed: set[WeightsId] = set()  # The global model has passed these while no checkpoint was possible.
+        self._writing_for: tuple[WeightsId, ...] = ()
         self._step = math.inf  # of the global model, as a mean over its fragments; infinite unless the run trains
         self._reach_steps = 0.0
         self._is_closed = False
@@ -137,19 +156,25 @@ class Catalog:
         """The weights for which a checkpoint should be written now."""
         candidates = {checkpoint_of(one, self._reliable) for one in self._evaluating.values()} - {None}
         scored = [entry.weights for entry in self.scores.entries]
-        return tuple(sorted(one for one in self._reached if one in scored or len(candidates) < MAX_CANDIDATES))
+        unscored = [one for one in self._reached if not one.fragment_steps] if len(candidates) < MAX_CANDIDATES else []
+        return tuple(sorted(one for one in self._reached if one in scored or one in unscored))
 
     def begin_checkpoint(self, *, is_last: bool = False) -> tuple[WeightsId, ...]:
         """Return the weights that a checkpoint is written for. The last one cannot wait for any further merge."""
         near = [one for one in self.wanted if self._is_waiting(one) and one.step <= self._step + self._reach_steps]
-        written_for = tuple(near) if is_last else self.due
+        unscored = [one for one in near if one.fragment_steps and one in self._waiting and one not in self.due]
+        last = tuple(one for one in near if one not in unscored[MAX_CANDIDATES:])
+        self._writing_for = last if is_last else self.due
         self._is_writing = True
         self._settle()
-        return written_for
+        return self._writing_for
 
-    def end_checkpoint(self, stored: Iterable[StoredWeights]) -> None:
+    def end_checkpoint(self, stored: Iterable[StoredWeights], *, is_written: bool = False) -> None:
         """Take the checkpoints that are on disk after a write has succeeded or failed."""
         self.stored = self._reliable = [one for one in stored if not self._is_undone(one)]
+        if is_written:  # What this write could not rebuild, no later one can.
+            rebuildable = [one for one in self._writing_for if one.fragment_steps]
+            self._missed |= {one for one in rebuildable if checkpoint_of(one, self.stored) is None}
         self._is_writing = False
         self._settle()
 
@@ -184,6 +209,8 @@ class Catalog:
             self._reliable = [one for one in self._reliable if one in found.values()]
         self._waiting = {one for one in self.wanted if found[one] is None and self._is_waiting(one)}
         self._reached = {one for one in self._waiting if one.step <= self._step}
+        # Weights that will not be rebuilt need no earlier checkpoint.
+        self.wanted = tuple(one for one in self.wanted if not one.fragment_steps or found[one] or one in self._waiting)
 
     def _decide(self, ranking: list[ScriptScore]) -> list[ScriptScore]:
         """Add the offer and the lost score of a contest, and return the entries whose weights are wanted."""
@@ -240,6 +267,8 @@ class Catalog:
             return False
         if weights in self._missed:
             return False
+        if weights.fragment_steps:
+            return math.isfinite(self._step)
         # If the run has passed global weights that nobody was known to evaluate, any later checkpoint is unrelated.
         is_unexpected = weights.digest and weights not in (*self._waiting, *self._evaluating.values())
         return weights in self._reached or self._step <= weights.step + (0 if is_unexpected else self._reach_steps)

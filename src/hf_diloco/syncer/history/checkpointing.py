@@ -257,5 +257,5 @@ class Checkpointer:
 
     def _record(self, path: Path, coverage: tuple[Coverage, ...], *, durable: bool) -> None:
         self._shards.checkpoint = path
-        self._catalog.end_checkpoint(stored_in(self._directory))
+        self._catalog.end_checkpoint(stored_in(self._directory), is_written=True)
         self._tape.record(events.Checkpoint(path=f"{path.parent.name}/{path.name}", coverage=coverage), durable=durable)

@@ -17,7 +17,7 @@ from hf_diloco.protocol.syncer.faults.setbacks import Setbacks
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
-from hf_diloco.storage.saved_run import History, SavedRun, latest_run
+from hf_diloco.storage.saved_run import Facts, History, SavedRun, latest_run
 from hf_diloco.storage.tape_parts import whole_bytes
 from hf_diloco.syncer.data.replay import replay_data
 from hf_diloco.syncer.history.extension import with_length_of
@@ -51,8 +51,11 @@ class _Progress:
 
     def checkpoint(self) -> SavedRun:
         """Return the checkpoint with these accounts and this data."""
-        facts = replace(self._saved.facts, data=self.data.state, coverage=self.data.coverage())
-        return replace(self._saved, facts=self.ledger.stored_in(facts))
+        return replace(self._saved, facts=self.stored_in(self._saved.facts))
+
+    def stored_in(self, facts: Facts) -> Facts:
+        """Return checkpoint metadata with these accounts and this data."""
+        return self.ledger.stored_in(replace(facts, data=self.data.state, coverage=self.data.coverage()))
 
 
 def with_merges(saved: SavedRun, history: History, tape: Path, merges: Sequence[events.Round]) -> SavedRun:
@@ -61,6 +64,25 @@ def with_merges(saved: SavedRun, history: History, tape: Path, merges: Sequence[
     newest = max(merge.version.outer_step for merge in merges)
     outer_step = max(saved.facts.outer_step, min(newest, saved.run_spec.last_step))
     return replace(counted, facts=replace(counted.facts, outer_step=outer_step))
+
+
+def between(earlier: SavedRun, later: SavedRun, tape: Path, merges: Sequence[events.Round]) -> SavedRun:
+    """Return ``later`` with the step, the accounts and the data of ``earlier`` and of its following ``merges``."""
+    last = merges[-1]
+    since = [*itertools.takewhile(lambda event: event != last, earlier.later_events(tape)), last]
+    facts = _Progress(earlier, History().read(since), since, merges).stored_in(later.facts)
+    step = min(max(merge.version.outer_step for merge in merges), facts.outer_step)
+    facts = replace(
+        facts,
+        outer_step=step,
+        global_step=step,
+        final=False,
+        has_stopped_early=False,
+        written_for=(),
+        recent_losses=earlier.facts.recent_losses,
+        repaired_at=max(earlier.facts.repaired_at, *(merge.repaired_at for merge in merges)),
+    )
+    return replace(later, facts=facts)
 
 
 def _while_written(saved: SavedRun, tape: Path) -> Iterator[events.Event]:

@@ -15,6 +15,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any, cast
 
+import msgspec
 from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import SaveStrategy
 
@@ -304,7 +305,7 @@ def _read(checkpoint: Path, args: TrainingArguments) -> tuple[Score | None, dict
     position = position_in(state)
     if _SCORE in position:
         score = Score(**position[_SCORE])
-        score = score._replace(weights=score.weights and WeightsId(*score.weights))
+        score = score._replace(weights=msgspec.convert(score.weights, WeightsId | None))
     else:  # a checkpoint from plain training
         score = score_at(position, "global" if keeps_best(args) else "local", None)
         score = with_metric(score, args, state["best_metric"])
