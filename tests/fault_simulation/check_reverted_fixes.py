@@ -22,7 +22,7 @@ SEEDS = (*SEEDS_WITH_LOST_UPLOAD, "0:1000")
 SEEDS_OF_CI = ("0:121",)
 # These are tried first for a problem that only they check.
 FIRST_SEEDS = {"ending:": ["endings"]} | {
-    problem: ["result/0:200"] for problem in ("wrong model:", "does not end", "missing data:")
+    problem: ["result/0:200"] for problem in ("wrong model:", "lost model:", "does not end", "missing data:")
 }
 
 
@@ -53,8 +53,12 @@ REVERTS = {
     "a missing score selects an earlier model": (
         "wrong model:",
         Edit("syncer/learners/score_reports.py", "stage.is_open or self._rounds.phase is RunPhase.TRAINING", "False"),
-        # The earlier model is seldom an exact copy here, which alone would keep it from being selected.
+        # The earlier model is often no exact copy here, which alone would keep it from being selected.
         Edit("syncer/status/scores.py", " and kept.is_exact and not kept.has_other_buffers)", ")"),
+    ),
+    "the best model exists only on a learner's disk": (
+        "lost model:",
+        Edit("learner/leader.py", "weights._replace(fragment_steps=tuple(steps))", "weights"),
     ),
     "a diverging recipe never ends": (
         "does not end",

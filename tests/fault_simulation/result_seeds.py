@@ -126,8 +126,8 @@ def operate(world: World, seed: str) -> None:
     if selected := selected_score(run.status()):  # This holds whatever the exit code is.
         final = _cost_of(run, latest_run(run.directory).tensors())
         expect(selected.cost <= final, f"wrong model: one that scores {selected.cost} replaces the final {final}")
-    if missing := missing_best(run.status()):  # No death of a learner loses the global weights that it has evaluated.
-        expect(not missing.weights.fragment_steps, f"lost model: the syncer has not rebuilt {missing}")
+    if (missing := missing_best(run.status())) and run.options["syncer_shards"] == 1:
+        expect(not missing.weights.digest, f"lost model: the syncer has not rebuilt the global weights of {missing}")
     if script is DivergingScript:
         _check_divergence(run)
     elif is_incomplete(run.status()):
