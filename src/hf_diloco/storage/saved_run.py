@@ -297,7 +297,7 @@ class SavedRun:
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the global parameters of this checkpoint, keyed by parameter name."""
-        return dict(self.lazy_tensors())
+        return self.lazy_tensors().copy()
 
     def lazy_tensors(self) -> PublishedTensors:
         """Like :meth:`tensors`, but read each tensor when it is looked up."""

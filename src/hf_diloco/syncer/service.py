@@ -322,7 +322,7 @@ class Syncer:
         """Return the trained parameters, frozen parameters and buffers, and configuration files of the model."""
         assert self.phase is Phase.RUNNING, "there is no model before the first learner has joined"
         return (
-            dict(self._run.checkpointer.published()),
+            self._run.checkpointer.published().copy(),
             self._run.initial_model.auxiliary.tensors,
             self._run.initial_model.files,
         )

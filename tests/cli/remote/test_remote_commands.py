@@ -199,6 +199,22 @@ def test_damaged_download_keeps_the_earlier_export(hf_diloco, port, exports):
     assert contents(Path("model")) == exports[-1]
 
 
+def test_failed_flush_is_reported_although_the_link_has_broken(hf_diloco, port, exports, offsets, monkeypatch):
+    errors = [OSError("Input/output error")]
+
+    def fail_once(_path):
+        if errors:
+            raise errors.pop()
+
+    monkeypatch.setattr("hf_diloco.syncer.remote.download._FLUSH_BYTES", 1 << 18)
+    monkeypatch.setattr("hf_diloco.syncer.remote.download.flush", fail_once)
+    code, _, error = call(hf_diloco, port, "export model", port.directory.token)
+    assert code == 1
+    assert "cannot be written: Input/output error" in error
+    assert not any(offsets)
+    assert not Path("model").exists()
+
+
 def test_offered_file_cannot_leave_the_target(hf_diloco, port, monkeypatch):
     reply = requests.Reply(files={"../../../outside": requests.OfferedFile("0", 0)})
     monkeypatch.setattr(Offers, "_write", lambda *_: reply)
@@ -238,6 +254,15 @@ def test_status_of_a_finished_run_is_not_served_until_the_new_syncer_has_written
 def test_invalid_request_is_explained(port):
     with pytest.raises(DiLoCoError, match="checkpoint"):
         RemoteRun.at(port.address, port.directory.token).ask(requests.Export("a", checkpoint=-1))
+
+
+def test_only_an_export_for_a_download_is_not_flushed(hf_diloco, tmp_path, monkeypatch):
+    directory, flushed = RunDirectory(unpack(RELEASES[-1], "finished", tmp_path)), []
+    monkeypatch.setattr("hf_diloco.storage.checkpoint.flush", lambda path: flushed.append(path.name))
+    assert hf_diloco("export", directory.path, directory.downloads / "offer")[0] == 0
+    assert flushed == []
+    assert hf_diloco("export", directory.path, "local")[0] == 0
+    assert "model.safetensors" in flushed
 
 
 def test_remote_export_and_report_equal_the_local_ones(hf_diloco, open_port, tmp_path):

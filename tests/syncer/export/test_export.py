@@ -6,14 +6,17 @@ import pytest
 import torch
 import transformers
 from huggingface_hub import ModelCard
+from safetensors.torch import load_file, save_file
 from torch import nn
 
+from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes, ModelPart
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.messages import Formats, Hello
 from hf_diloco.storage import events
+from hf_diloco.storage.global_model.published import PublishedTensors
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.export import weight_files
 from hf_diloco.syncer.export.model_card import run_facts
@@ -95,7 +98,6 @@ class Lazy(UserDict):
 @pytest.mark.parametrize("kind", ["llama tied", "mixtral", "bert"])
 def test_export_loads_layers_in_batches(tmp_path, monkeypatch, kind, is_sharded):
     monkeypatch.setattr(weight_files, "_BATCH_BYTES", 1)
-    monkeypatch.setattr(weight_files, "_COPY_BYTES", 100)
     if is_sharded:
         monkeypatch.setattr(weight_files, "_SHARD_BYTES", 15_000)
     model, auto_class = tiny(kind)
@@ -106,6 +108,53 @@ def test_export_loads_layers_in_batches(tmp_path, monkeypatch, kind, is_sharded)
     assert (out / "model.safetensors.index.json").exists() == is_sharded
     assert len({path.stat().st_mode for path in out.iterdir()}) == 1
     assert_equal(auto_class.from_pretrained(out), model)
+
+
+def test_custom_model_is_loaded_one_tensor_at_a_time(tmp_path):
+    values = {f"layers.{index}.weight": torch.randn(4, 4) for index in range(5)}
+    lazy = Lazy(values)
+    lazy.shapes = {name: tensor.shape for name, tensor in values.items()}
+    export_model(lazy, {}, {}, tmp_path / "model")
+    assert (len(lazy.arrays), lazy.peak) == (5, 16)
+    torch.testing.assert_close(load_file(tmp_path / "model" / "model.safetensors"), values, rtol=0, atol=0)
+
+
+def test_tensors_of_any_dtype_and_shape_are_exported(tmp_path):
+    numbers = torch.arange(6)
+    dtypes = (torch.bool, torch.uint8, torch.int16, torch.int64, torch.bfloat16, torch.float64)
+    tensors = {str(dtype): numbers[:3].to(dtype) for dtype in dtypes}
+    tensors |= {"scalar": numbers[1], "strided": numbers[1::9], "transposed": numbers.view(2, 3).T}
+    tensors |= {"empty": torch.ones(0, 3), "empty vector": numbers[:0:2], "all": numbers, "tied": numbers}
+    export_model({}, tensors, {}, tmp_path / "model")
+    expected = {name: tensor.float() if tensor.is_floating_point() else tensor for name, tensor in tensors.items()}
+    torch.testing.assert_close(load_file(tmp_path / "model" / "model.safetensors"), expected, rtol=0, atol=0)
+
+
+def test_temporary_files_are_deleted_as_they_are_read(tmp_path, monkeypatch):
+    monkeypatch.setattr(weight_files, "_BATCH_BYTES", 1)
+    weights = {name: weight_files.Weight(torch.float32, (2,), lambda: torch.ones(2)) for name in "ab"}
+    with weight_files.converted(weights, lambda state, out: save_file(state, out / "x.safetensors"), tmp_path) as saved:
+        assert saved["a"].read().tolist() == [1, 1]
+        assert len(list(tmp_path.rglob("*.safetensors"))) == 1
+
+
+@pytest.mark.parametrize("kind", ["llama tied", "llama untied", "mixtral", "bert"])
+@pytest.mark.parametrize("num_fragments", [1, 9])
+def test_tensors_that_share_a_fragment_are_not_taken_for_tied_ones(tmp_path, kind, num_fragments):
+    model, auto_class = tiny(kind)
+    values, auxiliary, files = parts(model, tmp_path)
+    layout = FragmentLayout.build({name: tensor.shape for name, tensor in values.items()}, num_fragments)
+    fragments = [
+        torch.cat([values[part.name][part.first_row : part.last_row].flatten() for part in fragment.slices])
+        for fragment in layout.fragments
+    ]
+    published = PublishedTensors(layout, fragments.__getitem__)
+    export_model(published, auxiliary, files, tmp_path / "model")
+    assert_equal(auto_class.from_pretrained(tmp_path / "model"), model)
+    copied = published.copy()
+    for fragment in fragments:
+        fragment.zero_()
+    torch.testing.assert_close(copied, values, rtol=0, atol=0)
 
 
 def facts_of(ledger, coverage=()):
@@ -173,8 +222,6 @@ def test_bf16_run_is_exported_in_fp32(tmp_path):
     ],
 )
 def test_custom_model_keeps_its_tensor_names(tmp_path, config, why):
-    from safetensors.torch import load_file
-
     values = {"body.weight": torch.randn(3, 4)}
     files = {} if config is None else {"config.json": json.dumps(config).encode()}
     notice = export_model(values, {"count": torch.tensor(3)}, files, tmp_path / "model")
@@ -202,8 +249,8 @@ def test_existing_model_is_replaced_completely(tmp_path):
 
 
 def test_failed_export_keeps_the_earlier_one(tmp_path, monkeypatch):
-    def fill_disk(shapes, save, target, **options):
-        weight_files.write_weights(shapes, save, target, **options)
+    def fill_disk(weights, target, **options):
+        weight_files.write_weights(weights, target, **options)
         target.write_bytes(target.read_bytes()[:100])
         raise OSError("No space left on device")
 

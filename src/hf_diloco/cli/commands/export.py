@@ -1,5 +1,7 @@
 """Implements the ``hf-diloco export`` command."""
 
+import atexit
+import gc
 import re
 from pathlib import Path
 from typing import Annotated
@@ -52,6 +54,9 @@ def export(
     from hf_diloco.syncer.export.model_directory import export_checkpoint
     from hf_diloco.syncer.export.newest import export_newest
 
+    atexit.register(gc.freeze)  # Collecting the objects of PyTorch and Transformers would delay the exit.
+    # A restarted syncer deletes its downloads, so flushing one would only compete with the journal for the disk.
+    is_durable = not _is_download(directory, out)
     found = latest_run(directory) if checkpoint is None else run_at_step(directory, checkpoint, weights)
     if found is None and not directory.has_run:
         raise ConfigError(f"{directory.path} is not a run directory: it has no event tape ({directory.tape.name}).")
@@ -61,10 +66,10 @@ def export(
             "learner has joined."
         )
     if checkpoint is None:
-        outer_step, notice, lack = export_newest(directory, found, out)
+        outer_step, notice, lack = export_newest(directory, found, out, is_durable=is_durable)
         step = found.facts.scale.step(outer_step)
     else:
-        notice = export_checkpoint(found, out)
+        notice = export_checkpoint(found, out, is_durable=is_durable)
         step, lack = stored_scale(directory).step(found.facts.outer_step), None
         add_selection(out, directory.load_status(), step, weights)
     if notice:
@@ -74,9 +79,13 @@ def export(
         raise DiLoCoError(f"{lack} The export holds the earlier merges. To ask for a checkpoint, pass --checkpoint.")
 
 
+def _is_download(directory: RunDirectory, out: Path) -> bool:
+    return out.resolve().parent == directory.downloads.resolve()
+
+
 def _check_outside(directory: RunDirectory, out: Path) -> None:
     target = out.resolve()
-    own = target == directory.model.resolve() or target.parent == directory.downloads.resolve()
+    own = target == directory.model.resolve() or _is_download(directory, out)
     if not own and (target == directory.path or target in directory.path.parents or directory.path in target.parents):
         raise ConfigError(f"{out} overlaps the run directory {directory.path}. Choose another directory.")
 

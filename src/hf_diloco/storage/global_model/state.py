@@ -397,7 +397,7 @@ class GlobalState:
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the global parameters, as last sent to the learners, keyed by parameter name."""
-        return dict(PublishedTensors(self.layout, self.published.__getitem__))
+        return PublishedTensors(self.layout, self.published.__getitem__).copy()
 
     def live_tensors(self, fragment_index: int) -> dict[str, Tensor]:
         """Return a fragment's tensors without copying them. Other threads must first lock it with :attr:`gate`."""

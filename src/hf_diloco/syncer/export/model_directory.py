@@ -7,13 +7,14 @@ import logging
 import os
 import shutil
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors import SafetensorError
-from safetensors.torch import save_file
 from torch import Tensor
 
 from hf_diloco.core.model_notes import NOTES_FILE, TORCH_SAVE_ENDINGS, WEIGHT_ENDINGS, ModelNotes, ModelPart
@@ -22,7 +23,7 @@ from hf_diloco.storage.checkpoint import check_plain_name, replace_directory
 from hf_diloco.storage.files import NotWrittenError
 from hf_diloco.storage.saved_run import History, SavedRun
 from hf_diloco.syncer.export.model_card import add_evaluation, model_card, run_facts
-from hf_diloco.syncer.export.weight_files import write_weights
+from hf_diloco.syncer.export.weight_files import Weight, converted, write_weights
 from hf_diloco.syncer.status.accounting import Ledger
 
 logger = logging.getLogger(__name__)
@@ -36,6 +37,8 @@ def export_model(
     files: Mapping[str, bytes],
     out: Path,
     facts: Mapping[str, Any] | None = None,
+    *,
+    is_durable: bool = True,
 ) -> str | None:
     """Export the model to the directory ``out`` atomically, with floating-point tensors in fp32.
 
@@ -49,6 +52,7 @@ def export_model(
         files: The contents of the configuration, tokenizer and :class:`~hf_diloco.core.model_notes.ModelNotes` files.
         out: The output directory. It is replaced if it already exists.
         facts: The training details to list in the model card, as returned by :func:`run_facts`.
+        is_durable: Whether to wait until the files are on disk. If False, ``out`` must not exist yet.
 
     Returns:
         A warning message if the Transformers Auto classes may be unable to load the model, otherwise ``None``.
@@ -59,12 +63,7 @@ def export_model(
     for name in files:
         check_plain_name(name)
     notes = ModelNotes.of(files)
-    shapes = {**_shapes(values), **_shapes(auxiliary)}
-
-    def read(name: str) -> Tensor:
-        tensor = (auxiliary[name] if name in auxiliary else values[name]).detach().cpu()
-        return (tensor.float() if tensor.is_floating_point() else tensor).contiguous()
-
+    weights = _weights(values, auxiliary)
     out = Path(out).absolute()
     temporary = out.with_name(f".{out.name}.{os.getpid()}")
     try:
@@ -72,12 +71,15 @@ def export_model(
         temporary.mkdir(parents=True)
         _write_files(files, notes, temporary)
         parts = notes.parts or (ModelPart(adapter_names=notes.adapter_names),)
-        notices = [_write_part(part, shapes, read, temporary / part.directory) for part in parts]
+        notices = [_write_part(part, weights, temporary / part.directory) for part in parts]
         architecture = (_read_config(temporary).get("architectures") or ["Model"])[0]
         kind = architecture if notes.adapter_names is None else "Adapter"
         card = model_card(kind, notes, facts or {}, _library(notes, files))
         (temporary / "README.md").write_text(card, encoding="utf-8")
-        replace_directory(temporary, out)
+        if is_durable:
+            replace_directory(temporary, out)
+        else:
+            temporary.rename(out)
     except (OSError, SafetensorError) as error:
         raise NotWrittenError(f"The model could not be written to {out}: {error}") from error
     finally:
@@ -92,14 +94,15 @@ def prepare_export(files: Mapping[str, bytes]) -> None:
             _model_class(json.loads(files["config.json"]))
 
 
-def export_checkpoint(saved: SavedRun, out: Path) -> str | None:
+def export_checkpoint(saved: SavedRun, out: Path, *, is_durable: bool = True) -> str | None:
     """Export the model of a checkpoint. See :func:`export_model`."""
     ledger = Ledger.of_checkpoint(saved, History(), ())
     step, num_steps = saved.facts.outer_step, saved.run_spec.last_step
     if saved.facts.num_recipe_steps:
         step, num_steps = min(saved.step, saved.facts.num_recipe_steps), saved.facts.num_recipe_steps
     facts = run_facts(saved.run_spec, ledger, saved.facts.coverage, step, num_steps)
-    notice = export_model(saved.lazy_tensors(), saved.auxiliary_tensors, saved.checkpoint.files, out, facts)
+    values, auxiliary = saved.lazy_tensors(), saved.auxiliary_tensors
+    notice = export_model(values, auxiliary, saved.checkpoint.files, out, facts, is_durable=is_durable)
     catalog = saved.catalog()
     add_evaluation(Path(out), catalog, catalog.scores.loss_of(saved.digests))
     return notice
@@ -114,8 +117,20 @@ def _library(notes: ModelNotes, files: Mapping[str, bytes]) -> str:
     return "transformers" if "config.json" in files and not notes.parts else "pytorch"
 
 
-def _shapes(tensors: Mapping[str, Tensor]) -> Shapes:
-    return getattr(tensors, "shapes", None) or {name: tensor.shape for name, tensor in tensors.items()}
+def _weights(values: Mapping[str, Tensor], auxiliary: Mapping[str, Tensor]) -> dict[str, Weight]:
+    """Describe the tensors to export, with the floating-point ones in fp32."""
+
+    def read(tensors: Mapping[str, Tensor], name: str, dtype: torch.dtype) -> Tensor:
+        return tensors[name].detach().to("cpu", dtype).contiguous()
+
+    weights = {}
+    shapes = getattr(values, "shapes", None) or {name: tensor.shape for name, tensor in values.items()}
+    for name, shape in shapes.items():
+        weights[name] = Weight(torch.float32, tuple(shape), partial(read, values, name, torch.float32))
+    for name, tensor in auxiliary.items():
+        dtype = torch.float32 if tensor.is_floating_point() else tensor.dtype
+        weights[name] = Weight(dtype, tuple(tensor.shape), partial(read, auxiliary, name, dtype))
+    return weights
 
 
 def _write_files(files: Mapping[str, bytes], notes: ModelNotes, directory: Path) -> None:
@@ -128,17 +143,18 @@ def _write_files(files: Mapping[str, bytes], notes: ModelNotes, directory: Path)
             path.write_bytes(content)
 
 
-def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tensor], directory: Path) -> str | None:
+def _write_part(part: ModelPart, all_weights: Mapping[str, Weight], directory: Path) -> str | None:
     if part.adapter_names is None:
-        sources = {name.removeprefix(part.prefix): name for name in all_shapes if name.startswith(part.prefix)}
+        sources = {name.removeprefix(part.prefix): name for name in all_weights if name.startswith(part.prefix)}
     else:
         sources = {in_file: part.prefix + name for in_file, name in part.adapter_names.items()}
-    if missing := set(sources.values()) - all_shapes.keys():
+    if missing := set(sources.values()) - all_weights.keys():
         raise DiLoCoError(
             f"{min(missing)!r} is part of the adapter, but the run has no such tensor. Use the adapter that the "
             "training script saved in its output directory instead."
         )
-    shapes = {name: all_shapes[source] for name, source in sources.items()}
+    weights = {name: all_weights[source] for name, source in sources.items()}
+    weights |= {name: _scaled(weights[name], scale) for name, scale in part.scales.items() if name in weights}
     is_pretrained = part.is_pretrained and part.adapter_names is None
     skeleton = None
     notice = part.notice
@@ -146,29 +162,32 @@ def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tenso
         (directory / "config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
         try:
             skeleton = _skeleton(_model_class(config), directory / "config.json")
-            aliases = _match_skeleton(shapes, skeleton)
+            aliases = _match_skeleton({name: weight.shape for name, weight in weights.items()}, skeleton)
         except _UnknownArchitectureError as error:
             skeleton = None
             notice = f"{error}. Load the exported weights with the class that trained them."
 
-    def save(names: list[str], scratch: Path) -> None:
-        state = {name: read(sources[name]) for name in names}
-        state |= {name: state[name] * part.scales[name] for name in names if name in part.scales}
-        if skeleton is None:  # safetensors rejects tensors that share memory
-            save_file({name: tensor.clone() for name, tensor in state.items()}, scratch / "model.safetensors")
-        else:
-            state |= {alias: state[name] for alias, name in aliases.items() if name in state}
-            with _without_progress_bars():
-                skeleton.save_pretrained(scratch, state_dict=state)
+    def save_pretrained(state: dict[str, Tensor], scratch: Path) -> None:
+        assert skeleton is not None
+        state |= {alias: state[name] for alias, name in aliases.items() if name in state}
+        with _without_progress_bars():
+            skeleton.save_pretrained(scratch, state_dict=state)
 
     directory.mkdir(parents=True, exist_ok=True)
     default_name = "model.safetensors" if part.adapter_names is None else "adapter_model.safetensors"
     target = directory / (part.weights_name or default_name)
     if target.name.endswith(TORCH_SAVE_ENDINGS):
-        _write_with_torch({name: read(source).clone() for name, source in sources.items()}, target)
+        _write_with_torch({name: all_weights[source].read().clone() for name, source in sources.items()}, target)
+    elif skeleton is None:
+        write_weights(weights, target, may_shard=is_pretrained, metadata=part.metadata)
     else:
-        write_weights(shapes, save, target, may_shard=is_pretrained, metadata=part.metadata)
+        with converted(weights, save_pretrained, directory) as hub_weights:
+            write_weights(hub_weights, target, metadata=part.metadata)
     return notice
+
+
+def _scaled(weight: Weight, scale: float) -> Weight:
+    return replace(weight, read=lambda: weight.read() * scale)
 
 
 def _write_with_torch(state: dict[str, Tensor], target: Path) -> None:

@@ -68,8 +68,8 @@ class _MergedRun(SavedRun):
         return PublishedTensors(self.run_spec.layout, self.fragments.__getitem__)
 
 
-def export_newest(directory: RunDirectory, latest: SavedRun, out: Path) -> Exported:
-    """Export a run's ``latest`` checkpoint with the merges that follow it.
+def export_newest(directory: RunDirectory, latest: SavedRun, out: Path, *, is_durable: bool = True) -> Exported:
+    """Export a run's ``latest`` checkpoint with the merges that follow it. See :func:`export_checkpoint`.
 
     The syncer may be using most of the memory, so the merged fragments are kept in temporary files beside ``out``.
 
@@ -80,7 +80,7 @@ def export_newest(directory: RunDirectory, latest: SavedRun, out: Path) -> Expor
     scratch = out.with_name(f".{out.name}.fragments.{os.getpid()}")
     try:
         merged = _merge_latest(directory, latest, scratch)
-        notice = export_checkpoint(merged, out)
+        notice = export_checkpoint(merged, out, is_durable=is_durable)
     except (OSError, SafetensorError) as error:
         raise DiLoCoError(f"The model could not be written to {out}: {error}") from error
     finally:

@@ -101,7 +101,7 @@ class RemoteRun:
                 lambda host, port: handshake.connect(host, port, token, kind, document, _SILENT_SECONDS),
             )
             with sock, sock.makefile("rb") as file:
-                while data := file.read1(_CHUNK_BYTES) if isinstance(request, Read) else file.readline():
+                while data := file.read(_CHUNK_BYTES) if isinstance(request, Read) else file.readline():
                     self._heard_at = time.monotonic()
                     yield data
         except AuthenticationError:

@@ -3,7 +3,8 @@
 import contextlib
 import secrets
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 from hf_diloco.errors import DiLoCoError, MessageError
@@ -12,6 +13,7 @@ from hf_diloco.syncer.remote.client import BrokenLinkError, RemoteRun
 from hf_diloco.syncer.remote.requests import OfferedFile, Read, Release, Reply, Request
 
 Progress = Callable[[int, int], object]  # receives the bytes that have arrived, and their total
+_FLUSH_BYTES = 1 << 26
 
 
 class Download:
@@ -72,13 +74,14 @@ class Download:
         num_bytes = sum(part.stat().st_size for part in files if part.exists())
         total_bytes = sum(file.size_bytes for file in files.values())
         for part, file in files.items():
-            with part.open("ab") as output:
-                if output.tell() < file.size_bytes:
-                    for data in self._run.receive(Read(file.checksum, output.tell())):
-                        num_bytes += output.write(data)
+            part.touch()
+            if (offset := part.stat().st_size) < file.size_bytes:
+                with _appending(part) as append:
+                    for data in self._run.receive(Read(file.checksum, offset)):
+                        num_bytes += append(data)
                         self._progress(num_bytes, total_bytes)
-                if output.tell() < file.size_bytes:
-                    raise BrokenLinkError("the connection ended")
+            if part.stat().st_size < file.size_bytes:
+                raise BrokenLinkError("the connection ended")
         return reply
 
     def _assemble(self, reply: Reply) -> Path:
@@ -98,3 +101,21 @@ class Download:
         if source.is_dir() and self._target.is_dir():
             self._target.rename(self._parts / f"replaced-{secrets.token_hex(4)}")
         source.replace(self._target)
+
+
+@contextlib.contextmanager
+def _appending(path: Path) -> Iterator[Callable[[bytes], int]]:
+    """Yield a function that appends to a file. A thread flushes it, so that the disk and the link work at once."""
+    flushes: list[Future[None]] = []
+    with path.open("ab") as output, ThreadPoolExecutor(1) as flusher:
+
+        def append(data: bytes) -> int:
+            if output.tell() % _FLUSH_BYTES + len(data) >= _FLUSH_BYTES:
+                flushes.append(flusher.submit(flush, path))
+            return output.write(data)
+
+        try:
+            yield append
+        finally:
+            for one in flushes:
+                one.result()  # The system reports a failed write only once.
