@@ -12,8 +12,6 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor
 
-from hf_diloco.algorithm.kernels import arithmetic_for
-from hf_diloco.core.memory import new_buffer
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.shards import owner_of
 from hf_diloco.storage import events
@@ -22,8 +20,7 @@ from hf_diloco.storage.checkpoint import load_tensors
 from hf_diloco.storage.fragment_files import fragment_path
 from hf_diloco.storage.global_model.auxiliary import of_model
 from hf_diloco.storage.global_model.published import PublishedTensors
-from hf_diloco.storage.global_model.state import apply_journaled
-from hf_diloco.storage.journal import read_entry
+from hf_diloco.storage.journal import after_merges
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import SavedRun, latest_run
 from hf_diloco.syncer.export.model_directory import export_checkpoint
@@ -145,16 +142,10 @@ def _apply(
         if not saved.includes(merge):
             positions_by_fragment.setdefault(merge.fragment_index, []).append(position)
     for index, positions in positions_by_fragment.items():
-        size = len(stored[index])
-        arithmetic = arithmetic_for("syncer", size)
-        value, result = new_buffer(size).copy_(stored[index]), new_buffer(size)
-        for position in positions:
-            merge = merges[position]
-            difference = read_entry(_journal_of(directory, saved, index), merge.journal, merge.bytes_published)
-            if difference is None or not apply_journaled(arithmetic, value, difference, merge.digest, result):
-                num_readable = min(num_readable, position)
-                break
-            value, result = result, value
+        journal = _journal_of(directory, saved, index)
+        value, num_applied = after_merges(journal, stored[index], [merges[position] for position in positions])
+        if num_applied < len(positions):
+            num_readable = min(num_readable, positions[num_applied])
         scratch.mkdir(parents=True, exist_ok=True)
         save_file({"published": value}, fragment_path(scratch, index))
         fragments[index] = load_tensors(fragment_path(scratch, index))["published"]
