@@ -38,6 +38,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--remedies", action="store_true", help="follow the remedy with each of these numbers instead")
     parser.add_argument("--loops", action="store_true", help="draw only loops that decay and save by their own count")
     parser.add_argument("--decays", action="store_true", help="check a loop's decay in each unit of length instead")
+    parser.add_argument("--own-checkpoints", action="store_true", help="kill a loop that resumes by itself instead")
     parser.add_argument("--loop-speedup", action="store_true", help="time a loop on four learners instead")
     return parser.parse_args()
 
@@ -48,6 +49,7 @@ def run_seeds(seeds: list[int], args: argparse.Namespace) -> int:
     from recipes.counts import draw_loop
     from recipes.decays import check_decay
     from recipes.loop_speedup import measure_speedup
+    from recipes.own_checkpoints import check_own_checkpoint
     from recipes.remedies import follow_remedy
     from recipes.restart_loss import compare_losses
 
@@ -56,6 +58,7 @@ def run_seeds(seeds: list[int], args: argparse.Namespace) -> int:
         (args.restart_loss, compare_losses),
         (args.loops, partial(compare, draw=draw_loop)),
         (args.decays, check_decay),
+        (args.own_checkpoints, check_own_checkpoint),
         (args.loop_speedup, measure_speedup),
     ]
     run_seed = next((way for is_chosen, way in other_ways if is_chosen), compare)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from fault_simulation.check_reverted_fixes import Edit
 
-from recipes.test_recipes import SEEDS, run_seeds
+from recipes.test_recipes import NUM_OWN_CHECKPOINT_SEEDS, SEEDS, run_seeds
 
 pytestmark = pytest.mark.long
 
@@ -67,14 +67,24 @@ REVERTS = {
 }
 
 
-@pytest.mark.parametrize("bug", REVERTS)
-def test_seeds_of_ci_find_the_bug(tmp_path, monkeypatch, bug):
-    edit, problems = REVERTS[bug]
+def revert(edit, tmp_path, monkeypatch):
     package = shutil.copytree(Path(__file__).parents[2] / "src" / "hf_diloco", tmp_path / "hf_diloco")
     text = (package / edit.source).read_text()
     assert text.count(edit.old) == 1, "the source has changed: update this case"
     (package / edit.source).write_text(text.replace(edit.old, edit.new))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+
+
+def test_seeds_of_ci_find_a_resumed_loop_that_lacks_a_pass(tmp_path, monkeypatch):
+    revert(Edit("integrations/loop/session.py", "feed.furthest_epoch", "0"), tmp_path, monkeypatch)
+    result = run_seeds("--own-checkpoints", f"0:{NUM_OWN_CHECKPOINT_SEEDS}")
+    assert "the script stopped early" in result.stdout, result.stdout + result.stderr
+
+
+@pytest.mark.parametrize("bug", REVERTS)
+def test_seeds_of_ci_find_the_bug(tmp_path, monkeypatch, bug):
+    edit, problems = REVERTS[bug]
+    revert(edit, tmp_path, monkeypatch)
     result = run_seeds(*(SEEDS[job] for job in problems))
     print(result.stdout)
     assert result.stdout.count(" FAILED: ") == len(problems), result.stderr

@@ -32,6 +32,8 @@ SCRIPTS = {
     "break": loop_scripts.with_break,
     "while": loop_scripts.with_while,
     "explicit": loop_scripts.explicit,
+    "own epochs": loop_scripts.with_own_checkpoint_by_epochs,
+    "own steps": loop_scripts.with_own_checkpoint_by_steps,
 }
 
 

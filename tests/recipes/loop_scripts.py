@@ -1,5 +1,6 @@
 """The usual shapes of an Accelerate loop. Only `explicit` joins the run by itself."""
 
+import io
 import math
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -104,6 +105,30 @@ class _Script:
         self.accelerator.end_training()
 
 
+class _SelfSavingScript(_Script):
+    """Keeps its checkpoint in a file of its own, which the accelerator knows nothing of."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        super().__init__(attempt)
+        self.num_epochs_done = 0
+        self._path = self.directory / "latest.pt"
+        self._objects = {name: getattr(self, name) for name in self.recipe.saved_objects}
+
+    def resume(self) -> None:
+        if self._path.exists():
+            saved = torch.load(io.BytesIO(self._path.read_bytes()))
+            self.step, self.num_epochs_done = saved["step"], saved["num_epochs_done"]
+            for name, one in self._objects.items():
+                one.load_state_dict(saved[name])
+
+    def save_checkpoint(self) -> str:
+        states = {name: one.state_dict() for name, one in self._objects.items()}
+        with self._path.open("wb") as file:
+            torch.save({"step": self.step, "num_epochs_done": self.num_epochs_done, **states}, file)
+        self.attempt.num_saves += 1
+        return str(self._path)
+
+
 def _prefetched(loader: Iterable[Any], num_ahead: int) -> Iterator[Any]:
     queue: deque[Any] = deque()
     for batch in loader:
@@ -155,7 +180,10 @@ def with_break(attempt: Attempt) -> None:
 
 
 def with_while(attempt: Attempt) -> None:
-    script = _Script(attempt)
+    _train_while_steps_are_left(_Script(attempt))
+
+
+def _train_while_steps_are_left(script: _Script) -> None:
     script.resume()
     while script.step < script.max_steps:
         for batch in script.loader:
@@ -164,6 +192,21 @@ def with_while(attempt: Attempt) -> None:
             if script.step >= script.max_steps:
                 break
     script.end()
+
+
+def with_own_checkpoint_by_epochs(attempt: Attempt) -> None:
+    script = _SelfSavingScript(attempt)
+    script.resume()
+    for _ in range(script.num_epochs_done, script.num_epochs):
+        for batch in script.loader:
+            script.train_batch(batch)
+        script.num_epochs_done += 1
+        script.save_checkpoint()
+    script.end()
+
+
+def with_own_checkpoint_by_steps(attempt: Attempt) -> None:
+    _train_while_steps_are_left(_SelfSavingScript(attempt))
 
 
 def explicit(attempt: Attempt) -> None:

@@ -7,7 +7,7 @@ from typing import Literal
 
 from fault_simulation.scenario import log_uniform
 
-Shape = Literal["trainer", "epochs", "by hand", "break", "while", "explicit"]
+Shape = Literal["trainer", "epochs", "by hand", "break", "while", "explicit", "own epochs", "own steps"]
 
 PEAK_RATE = 1e-3
 
@@ -31,6 +31,7 @@ class Recipe:
         best_after: The steps in the model with the lowest held-out loss, or 0 if Trainer selects no best model.
         compares_examples: Whether the loss has a term over the whole batch, so that learners must not divide it.
         num_prefetched: The batches that a loop fetches before it needs them.
+        saved_objects: What a loop saves and restores by itself, instead of with `save_state`.
     """
 
     shape: Shape
@@ -52,6 +53,7 @@ class Recipe:
     peak_rate: float = PEAK_RATE
     compares_examples: bool = False
     num_prefetched: int = 0
+    saved_objects: tuple[str, ...] = ()
 
     @property
     def step_size(self) -> int:

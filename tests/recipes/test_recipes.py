@@ -46,6 +46,7 @@ SEEDS = {
 NUM_REMEDY_CASES = 28
 NUM_LOOP_SEEDS = 20
 NUM_DECAY_SEEDS = 10
+NUM_OWN_CHECKPOINT_SEEDS = 15
 
 
 def run_seeds(*seeds: int | str) -> subprocess.CompletedProcess[str]:
@@ -72,6 +73,12 @@ def test_loops_take_all_of_their_steps_in_pace_with_the_run():
 def test_loops_train_through_their_whole_decay_in_every_kind_of_run():
     result = run_seeds("--decays", f"0:{NUM_DECAY_SEEDS}")
     assert result.stdout.count(" passed: ") == NUM_DECAY_SEEDS, result.stdout + result.stderr
+
+
+@pytest.mark.long
+def test_loops_that_resume_from_their_own_files_train_the_whole_run():
+    result = run_seeds("--own-checkpoints", f"0:{NUM_OWN_CHECKPOINT_SEEDS}")
+    assert result.stdout.count(" passed: ") == NUM_OWN_CHECKPOINT_SEEDS, result.stdout + result.stderr
 
 
 @pytest.mark.long

@@ -55,6 +55,7 @@ class Attempt:
     Attributes:
         job_steps: The steps of all processes of the job.
         num_idle_steps: Optimizer steps without gradients. A script's moving average forgets the training during them.
+        num_saves: The checkpoints that a loop has written with `torch.save`.
         counts: For each step that a loop has counted, the time and that count. This includes empty steps.
     """
 
@@ -67,6 +68,7 @@ class Attempt:
     downloaded_losses: list[float] = field(default_factory=list)
     counts: list[tuple[float, int]] = field(default_factory=list)
     num_idle_steps: int = 0
+    num_saves: int = 0
     has_resumed: bool = False
     stage: Stage | None = None
 

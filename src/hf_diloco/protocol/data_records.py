@@ -355,6 +355,7 @@ class DataPlan(NamedTuple):
     epoch_ends: tuple[int, ...] = ()
     script: tuple[Allotment, ...] | None = None  # in a replay: the allotments of the recorded process
     num_open_shards: int = 0  # the most files that one reader may mix, so that enough are left for the others
+    furthest_position: int = 0  # Learners have read up to here at most, counting steps that the run has lost.
 
     def for_learner(self, own: DataSpec) -> DataSpec:
         """Return a learner's description of the data in the positions of the run."""

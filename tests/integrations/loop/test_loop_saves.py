@@ -375,6 +375,22 @@ def test_restarted_loop_keeps_the_model_that_it_replaces(run, start, tmp_path, c
     assert list(tmp_path.glob("_earlier/*/*")) == [kept]
 
 
+def test_loop_that_restores_its_optimizer_may_replace_its_model(run, start, tmp_path):
+    path, run = tmp_path / "best.pt", run()
+    train(crashed := start(run), 4)
+    torch.save(crashed.model.state_dict(), path)
+    attached.loop_of(crashed.accelerator).leave(permanently=False)
+    detach(crashed)
+
+    script = start(run)
+    script.optimizer.load_state_dict(crashed.optimizer.state_dict())
+    train(script, 2)
+    torch.save(script.model.state_dict(), path)
+    epochs(script)
+    attached.loop_of(script.accelerator).training.after_script()
+    assert len(list(tmp_path.glob("_earlier/*/best.pt"))) == 1
+
+
 def test_restarted_loop_cannot_save_an_average_that_lacks_the_missed_steps(run, accelerator, tmp_path):  # noqa: F811
     def start(run, num_epochs):
         own = accelerator(run, length={"num_epochs": num_epochs})

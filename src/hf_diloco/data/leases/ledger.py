@@ -50,6 +50,8 @@ class DataLedger:
         self._held_back: set[int] = set()
         self._requested_at: dict[int, float] = {}
         self._rejected_until: dict[int, float] = {}  # by learner, the last inner step that may have been rejected
+        # By dataset, the end of what processes held when they were lost. A new process replaces that in the state.
+        self._held_until: dict[str, int] = {}
         # The next three are derived from the state, by dataset, so that a report need not visit every reader.
         self._taken: dict[str, SpanSet] = {}
         self._active_readers: dict[str, dict[int, Reader]] = {}
@@ -75,6 +77,7 @@ class DataLedger:
         if data.is_closed:
             data = replace(data, spec=data.spec._replace(num_epochs=spec.num_epochs), is_closed=False)
             self.adopt(data)
+        furthest_position = self._furthest_position(spec.dataset, learner_id)
         reader = self._readers.get(learner_id)
         data.learner_ids = sorted({*data.learner_ids, learner_id})
         if reader is None or reader.incarnation != incarnation:
@@ -101,7 +104,15 @@ class DataLedger:
             skipping.retry_files(data)
         self._joined.add(learner_id)
         num_learners = max(self._config.expected_learners, len(self._joined & self._active(spec.dataset).keys()))
-        return self._maps[spec.dataset].join(learner_id, spec, self._readers, num_learners)
+        plan = self._maps[spec.dataset].join(learner_id, spec, self._readers, num_learners)
+        return plan._replace(furthest_position=furthest_position)
+
+    def _furthest_position(self, dataset: str, joining_id: int) -> int:
+        """Return the end of all that learners have read. A process that is gone may have read all that it held."""
+        gone = [reader for who, reader in self._readers.items() if who == joining_id or who not in self._joined]
+        held = [reader.held.stop for reader in gone if reader.dataset == dataset]
+        self._held_until[dataset] = max([self._held_until.get(dataset, 0), *held])
+        return max(self._held_until[dataset], self._datasets[dataset].read.stop)
 
     def record(self, learner_id: int, report: DataReport) -> None:
         """Record which of its assigned examples a learner has read. Duplicate records are ignored."""

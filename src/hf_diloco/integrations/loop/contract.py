@@ -53,7 +53,8 @@ class Contract:
         self.planned_passes = math.ceil(self.planned_updates / self._per_epoch)
         matches_scheduler = setup.length.is_inferred and self.planned_updates == setup.length.total_steps
         self.is_inferred = matches_scheduler and not member.learner.has_explicit_steps
-        self.starts_with_run = member.position.is_by_epochs and loaded is None and not member.learner.global_step
+        has_run_begun = member.learner.global_step > 0 or (session.data is not None and session.data.epoch > 0)
+        self.starts_with_run = member.position.is_by_epochs and loaded is None and not has_run_begun
         self.may_end_after = (
             setup.length.epochs_by_batches if self.is_inferred and member.position.is_by_epochs else None
         )

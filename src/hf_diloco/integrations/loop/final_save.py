@@ -71,9 +71,9 @@ class ScriptSaves:
         if save is None or save.earlier is None:
             return None
         return (
-            f"the script started again without a checkpoint, and has replaced a model in {save.directory}. If it keeps "
-            f"its best model there, the earlier one in {save.earlier} may be better. Evaluate both. The run is "
-            "complete, and RUN_DIR/model has its final model."
+            f"the script started again without its training state, and has replaced a model in {save.directory}. If it "
+            f"keeps its best model there, the earlier one in {save.earlier} may be better. Evaluate both. The run's "
+            "final model goes to RUN_DIR/model."
         )
 
     def describe_stale_result(self, num_trained: int, save: LocalSave | None) -> str | None:

@@ -38,6 +38,7 @@ from hf_diloco.integrations.shared.position import (
 )
 from hf_diloco.integrations.shared.saving.rescue import saving_on_failure
 from hf_diloco.integrations.shared.scores import finite
+from hf_diloco.learner.data.feed import DataFeed
 from hf_diloco.learner.description import JoiningScript, has_own_data
 from hf_diloco.learner.model.parallelism import check_loop_parallelism
 from hf_diloco.learner.optimizer.step_hooks import around_steps
@@ -145,8 +146,9 @@ class LoopSession:
             raise
         self.is_open = True
         self.corrections = Corrections(member)
-        first_epoch = self._first_epoch(state)
-        self.data = LoopData(setup.accelerator, setup.dataloader, member, first_epoch) if member.feed else None
+        self.data: LoopData | None = None
+        if member.feed is not None:
+            self.data = LoopData(setup.accelerator, setup.dataloader, member, self._first_epoch(state, member.feed))
         self.keeps_pace: Callable[[], bool] = lambda: False
         self._lagging_rate = LaggingRate(member, self.budget.max_lead)
         self._num_missed = member.position.script_step - self.budget.num_taken
@@ -269,14 +271,16 @@ class LoopSession:
         self.is_open = False
         self._hooks.close()
 
-    def _first_epoch(self, state: dict[str, int]) -> int:
+    def _first_epoch(self, state: dict[str, int], feed: DataFeed) -> int:
         """Return the latest epoch at which the script may have resumed.
 
         It may derive that from its steps. If they were divided, they can be in a later epoch than the learner's data.
+        Without our record of the epoch, it may have restored any that a process has reached, even with steps that the
+        run has lost. An earlier guess would leave it a pass short, while a later one costs only an extra pass.
         """
-        num_epochs = self.setup.length.num_epochs if self.accumulation and self.member.position.is_by_epochs else None
+        num_epochs = self.setup.length.num_epochs if self.member.position.is_by_epochs else None
         counted_epoch = int((num_epochs or 0) * self.budget.num_taken / self.budget.num_steps)
-        return max(state.get("epoch", 0), counted_epoch)
+        return max(state.get("epoch", feed.furthest_epoch), counted_epoch)
 
     def _step_budget(self, state: dict[str, int]) -> StepBudget:
         member, num_epochs, num_taken = self.member, self.setup.length.num_epochs, state.get("num_updates", 0)

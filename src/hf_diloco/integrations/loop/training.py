@@ -112,6 +112,7 @@ class AttachedTraining:
             phases=fixed_phases(scheduler, plugin),
             **options,
         )
+        has_record = loaded is not None
         position = position_of(schedulers)
         spans_run = scheduled.total_steps is not None and scheduled.total_steps == setup.length.total_steps
         if loaded is None and spans_run and position > MAX_LOCAL_STEPS:  # the script has restored its scheduler itself
@@ -164,6 +165,7 @@ class AttachedTraining:
         self._has_trained = self.has_stepped = self._uses_backward = False
         self._hooks.callback(set_pass_length, dataloader, None)
         self._is_count_known = not any(member.data.gather(has_own_checkpoint))
+        self._has_own_checkpoint = not has_record and (self._has_resumed or not self._is_count_known)
         self._empty_steps = EmptySteps(session, self._optimizers.prepared, self._hooks)
         self._count = LoopCount(
             session,
@@ -236,6 +238,13 @@ class AttachedTraining:
     @property
     def _is_past_plan(self) -> bool:
         return self.num_updates >= self.contract.planned_updates
+
+    @property
+    def _may_have_taken_last_step(self) -> bool:
+        budget = self.session.budget
+        # The count in a checkpoint of the script's own is only known to have been near the run's step.
+        is_near_end = self._has_own_checkpoint and (1 - self._position.share) * budget.num_steps <= budget.max_lead
+        return self._is_past_plan or budget.may_be_spent or is_near_end
 
     def _num_passes_left(self) -> int:
         """Return how many passes the script is known to begin after this one, and to get a step in."""
@@ -396,7 +405,7 @@ class AttachedTraining:
         """Wait for the run to end if the script exited its loop with ``break`` after its last planned step."""
         try:
             self._release_step()
-            if self.is_open and (self._is_past_plan or self.session.budget.may_be_spent) and self.has_stepped:
+            if self.is_open and self._may_have_taken_last_step and self.has_stepped:
                 self._finish()
             self.amend()
         except BaseException as error:  # Python ignores exceptions raised while a generator is collected
@@ -467,7 +476,7 @@ class AttachedTraining:
             return None
         self._reports_save = False
         replaced = self._saves.describe_replaced_result(self.outputs.guard.local_save)
-        if replaced and not self._has_resumed:
+        if replaced and not (self._has_resumed or self._has_own_checkpoint):
             return replaced
         if self._has_stopped_early:
             return self._check_early_saves()

@@ -98,6 +98,13 @@ class DataFeed(ABC):
         return "" if self.spec.shards is None else received or self.source.bookmark
 
     @property
+    def furthest_epoch(self) -> int:
+        """In a run by epochs, the latest one that any learner had begun when this process joined. Otherwise, 0."""
+        if not self.position.is_by_epochs:
+            return 0
+        return self.spec.epoch_at(min(self._plan.furthest_position, self.spec.limit - 1), self._epoch_ends)[0]
+
+    @property
     def step_size(self) -> int:
         """The positions of this learner's average step, over all ranks."""
         return self._learner.schedule.part_of(self.source.spec.step_size)
