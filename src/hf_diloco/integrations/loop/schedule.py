@@ -1,6 +1,5 @@
 """Synchronizes the learning rate schedulers of an Accelerate loop with the progress of the run."""
 
-import gc
 from typing import Any
 
 from accelerate import Accelerator
@@ -15,6 +14,7 @@ from hf_diloco.integrations.shared.schedules import (
     num_steps,
     unwrap,
 )
+from hf_diloco.integrations.shared.setup.script_objects import all_instances
 from hf_diloco.learner.optimizer.joint import members_of
 
 
@@ -23,7 +23,7 @@ def find_schedulers(accelerator: Accelerator, optimizer: Any) -> list[Any]:
     if accelerator._schedulers:
         return list(accelerator._schedulers)
     members = members_of(inner_optimizer(optimizer))
-    found = [one for one in gc.get_objects() if LRScheduler in type(one).__mro__]  # optimizers do not reference them
+    found = all_instances(LRScheduler)  # Optimizers do not reference them.
     found = [one for one in found if inner_optimizer(getattr(one, "optimizer", None)) in members]
     nested = {id(part) for one in found for part in getattr(one, "_schedulers", ())}
     return [one for one in found if id(one) not in nested]

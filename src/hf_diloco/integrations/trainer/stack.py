@@ -1,12 +1,12 @@
 """Finds the current Trainer on the call stack, because it is not passed to callback methods."""
 
-import sys
-import traceback
 from collections.abc import Iterator, Mapping
 from types import FrameType
 from typing import Any
 
 from transformers import Trainer, TrainerCallback
+
+from hf_diloco.integrations.shared.setup.script_objects import scopes
 
 
 def trainer_above() -> Trainer | None:
@@ -28,6 +28,6 @@ def serves(callback: TrainerCallback | None, frame: FrameType | None) -> bool:
 
 def _trainer_calls(start: FrameType | None = None) -> Iterator[Mapping[str, Any]]:
     """Yield the local variables of each method of a Trainer on the call stack. Trainers can be nested."""
-    for frame, _ in traceback.walk_stack(start or sys._getframe()):
-        if isinstance(frame.f_locals.get("self"), Trainer):
-            yield frame.f_locals
+    for scope in scopes(start):
+        if isinstance(scope.local.get("self"), Trainer):
+            yield scope.local

@@ -129,7 +129,7 @@ class ModelCalls:
     @uncompiled
     def _record(self, model: nn.Module, arguments: Any, output: Any) -> None:
         for tensor in tensors_of(output):
-            if tensor.grad_fn is not None:
+            if not tensor.is_leaf:
                 tensor.register_hook(self._after_gradient)  # type: ignore[no-untyped-call]
         if self.is_recording and len(self._calls) < _MAX_CALLS:
             arguments, output = map_tensors(_detached, (arguments, output))

@@ -1,15 +1,14 @@
 """Finds the tokenizer or processor of a script that passed no ``processing_class``, or only a part of it."""
 
 import logging
-import sys
-import traceback
-from types import FrameType
 from typing import Any
 
 from torch import nn
 from torch.utils.data import DataLoader
 from transformers import FeatureExtractionMixin, PreTrainedTokenizerBase, ProcessorMixin, Trainer
 from transformers.image_processing_base import ImageProcessingMixin
+
+from hf_diloco.integrations.shared.setup.script_objects import instances, scopes
 
 logger = logging.getLogger(__name__)
 
@@ -27,20 +26,22 @@ def find_preprocessors(model: nn.Module, given: Any = None) -> list[Any]:
     """
     if given is not None and not isinstance(given, FeatureExtractionMixin | ImageProcessingMixin):
         return [given] if hasattr(given, "save_pretrained") else []
-    variables = [value for frame, _ in traceback.walk_stack(sys._getframe(1)) for value in _variables(frame)]
+    variables: list[Any] = []
+    for scope in scopes():
+        variables += [*scope.local.values(), *scope.module.values()]
     if given is not None:
-        processors = _instances(variables, ProcessorMixin)
+        processors = instances(variables, ProcessorMixin)
         owners = [one for one in processors if any(part is given for part in vars(one).values())]
         if owners:
             return [owners[0], given]
         variables += [getattr(processor, "tokenizer", None) for processor in processors]
-    collators = [trainer.data_collator for trainer in _instances(variables, Trainer)[:1]]
-    collators = collators or [loader.collate_fn for loader in _instances(variables, DataLoader)]
+    collators = [trainer.data_collator for trainer in instances(variables, Trainer)[:1]]
+    collators = collators or [loader.collate_fn for loader in instances(variables, DataLoader)]
     in_collators = [getattr(collator, name, None) for collator in collators for name in ("tokenizer", "processor")]
     origin = getattr(model, "name_or_path", None)
     found = []
     for kind in _KINDS if given is None else (PreTrainedTokenizerBase,):
-        candidates = _instances(in_collators, kind) or _instances(variables, kind)
+        candidates = instances(in_collators, kind) or instances(variables, kind)
         matching = [one for one in candidates if origin and getattr(one, "name_or_path", None) == origin] or candidates
         if len(matching) == 1:
             found += matching
@@ -50,12 +51,3 @@ def find_preprocessors(model: nn.Module, given: Any = None) -> list[Any]:
                 len(matching),
             )
     return found if given is None else [*found, given]
-
-
-def _variables(frame: FrameType) -> list[Any]:
-    return [*frame.f_locals.values(), *frame.f_globals.values()]
-
-
-def _instances(values: list[Any], kind: type) -> list[Any]:
-    # isinstance() is avoided because it would evaluate lazy proxy objects.
-    return list({id(value): value for value in values if kind in type(value).__mro__}.values())

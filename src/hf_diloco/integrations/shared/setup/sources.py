@@ -3,7 +3,7 @@
 import ast
 import inspect
 import warnings
-from types import FunctionType, ModuleType
+from types import ModuleType
 
 
 def parse(text: str) -> ast.AST:
@@ -16,13 +16,12 @@ def parse(text: str) -> ast.AST:
         return ast.parse("")
 
 
-def tree_of(definition: ModuleType | FunctionType) -> ast.AST:
-    """Return the syntax tree of a module or a function."""
+def tree_of(module: ModuleType) -> ast.AST:
+    """Return the syntax tree of a module."""
     try:
-        text = inspect.getsource(definition)
+        return parse(inspect.getsource(module))
     except OSError, TypeError:
-        text = ""
-    return parse(f"if True:\n{text}" if text.startswith((" ", "\t")) else text)
+        return parse("")
 
 
 def name_of(node: ast.AST) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import gc
 import json
 import os
 import re
@@ -13,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from hf_diloco.integrations.shared.setup.script_objects import all_instances
 from hf_diloco.integrations.trainer.saving.empty_check import requires_empty_directory
 
 if TYPE_CHECKING:
@@ -199,7 +199,7 @@ def _arguments_with(output_dir: Path) -> list[TrainingArguments]:
     """Find the script's arguments. ``get_last_checkpoint`` is given only their path."""
     from transformers import TrainingArguments
 
-    arguments = [one for one in gc.get_objects() if issubclass(type(one), TrainingArguments)]
+    arguments = all_instances(TrainingArguments)
     return [args for args in arguments if Path(getattr(args, "output_dir", None) or "tmp_trainer") == output_dir]
 
 
