@@ -261,7 +261,7 @@ def test_only_an_export_for_a_download_is_not_flushed(hf_diloco, tmp_path, monke
     monkeypatch.setattr("hf_diloco.storage.checkpoint.flush", lambda path: flushed.append(path.name))
     assert hf_diloco("export", directory.path, directory.downloads / "offer")[0] == 0
     assert flushed == []
-    assert hf_diloco("export", directory.path, "local")[0] == 0
+    assert hf_diloco("export", directory.path, tmp_path / "local")[0] == 0
     assert "model.safetensors" in flushed
 
 
