@@ -43,10 +43,7 @@ def _properties(device=None):
 
 
 def _host_memory_stats():
-    return {
-        "active_bytes.current": library.used_pinned_bytes(),
-        "allocated_bytes.current": library.reserved_pinned_bytes(),
-    }
+    return {"allocated_bytes.current": library.reserved_pinned_bytes()}
 
 
 def _returning(value):

@@ -272,6 +272,5 @@ long device_bytes() { return device_pool.used_bytes; }
 long peak_device_bytes() { return device_pool.peak_bytes; }
 void reset_peak_device_bytes() { device_pool.peak_bytes = device_pool.used_bytes; }
 int take_pinning_devices() { return pinning_devices.exchange(0); }
-long used_pinned_bytes() { return pinned_pool.used_bytes; }
 long reserved_pinned_bytes() { return pinned_pool.reserved_bytes; }
 }

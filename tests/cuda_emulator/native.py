@@ -8,7 +8,7 @@ from cuda_emulator.build import LIBRARY_NAME, build_directory
 
 library = ctypes.PyDLL(str(build_directory() / LIBRARY_NAME))
 library.resize_device_storage.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
-for name in ("device_bytes", "peak_device_bytes", "used_pinned_bytes", "reserved_pinned_bytes"):
+for name in ("device_bytes", "peak_device_bytes", "reserved_pinned_bytes"):
     getattr(library, name).restype = ctypes.c_long
 library.register_device()
 
