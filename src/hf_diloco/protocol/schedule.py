@@ -126,6 +126,7 @@ class Schedule(NamedTuple):
     examples_per_count: float = 1.0  # This is the unit in which the learner counts them. See `RecipeBatch`.
     are_rates_behind: float = 0.0  # With 1, a learner has offered `RATE_IS_BEHIND`, and none offers a limit.
     keeps_batch: float = 0.0  # With 1, a learner has failed on a part of its device batch.
+    num_read: float = 0.0  # The run has read this many positions of the dataset, far more than the script has seen.
 
     @property
     def undamped_factor(self) -> float:

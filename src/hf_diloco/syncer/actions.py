@@ -113,6 +113,8 @@ class ActionRunner(RunState):
         if isinstance(message, ms.Released) and message.is_final:
             message = replace(message, lacks_last_score=self.score_reports.lacks_last_score)
             payload = self.initial_model.auxiliary.final_buffers
+        if isinstance(message, ms.Stop):
+            self.shared_progress.announce_last_epoch(*action.learner_ids)
         if isinstance(message, ms.Start):
             self.tape.record(events.Begin(learner_ids=list(action.learner_ids), outer_step=message.outer_step))
         if isinstance(message, ms.Publication):

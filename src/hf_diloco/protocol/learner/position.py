@@ -110,7 +110,7 @@ class Position:
         """The positions that the whole run has read. After a pause, the schedule tells this before the next lease."""
         schedule = self._schedule()
         announced = round(schedule.progress * self.length) if schedule.num_datasets == 1 else 0
-        return max(self.num_read, announced)
+        return max(self.num_read, announced, int(schedule.num_read))
 
     @property
     def share(self) -> float:

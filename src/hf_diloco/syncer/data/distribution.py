@@ -20,6 +20,7 @@ from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
 from hf_diloco.protocol.length import DataRead
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.protocol.syncer.membership.member_states import FINISHED, LINKED
 from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.protocol.syncer.view import RoundsView
@@ -55,6 +56,7 @@ class Distribution:
         self._has_warned_of_early_pass = False
         self._declares_same_data: dict[int, bool] = {}  # by learner
         self._unchecked_partitions: dict[int, int] = {}  # likewise
+        self._seen_positions: dict[int, int] = {}  # likewise, the run's position as its script last saw it
 
     @property
     def state(self) -> DataState:
@@ -200,6 +202,8 @@ class Distribution:
         was_consistent, had_other_examples = data.is_consistent, reader.reads_other_examples
         self._ledger.record(learner_id, message)
         self._bad_data.on_report(self._ledger, learner_id, message)
+        if allotments := [allotment for step in message.steps for allotment in step.allotments]:
+            self._seen_positions[learner_id] = allotments[-1].progress
         if reader.reads_other_examples and not self._declares_same_data.get(learner_id):
             self._refuse_other_examples(learner_id, is_news=not had_other_examples)
         elif was_consistent and not data.is_consistent:
@@ -275,6 +279,13 @@ class Distribution:
         reader = self._ledger.state.readers.get(learner_id)
         return reader.num_records if reader else 0
 
+    def unseen_position(self, learner_id: int) -> int | None:
+        """Return how far the run has read a learner's dataset, if that learner's script has seen far less."""
+        dataset = self.dataset_of(learner_id)
+        seen = {who: position for who, position in self._seen_positions.items() if self.dataset_of(who) == dataset}
+        latest = max(seen.values(), default=0)
+        return latest if seen.get(learner_id, 0) < (1 - LENGTH_TOLERANCE) * latest else None
+
     def revoke(self, learner_id: int) -> None:
         """Let other learners lease the data of a learner that hangs."""
         self._ledger.revoke(learner_id)
@@ -282,6 +293,7 @@ class Distribution:
     def retire(self, learner_id: int) -> None:
         """Forget the process of a learner that departed long ago."""
         self._ledger.retire(learner_id)
+        self._seen_positions.pop(learner_id, None)
         self._declares_same_data.pop(learner_id, None)
         self._unchecked_partitions.pop(learner_id, None)
 

@@ -294,6 +294,19 @@ class SharedProgress:
             if position.progress or merged_at:
                 self._send(member.learner_id, self._schedules.announce(member, position, merged_at))
 
+    def announce_last_epoch(self, learner_id: int) -> None:
+        """Tell a slow learner that is about to be stopped which epoch the run has reached, for its last callbacks.
+
+        It otherwise learns that only with the data for a further step. The schedule of a run by epochs has it anyway.
+        """
+        num_read = self._data.unseen_position(learner_id)
+        if num_read is None or self._run_spec.length.unit is Unit.EPOCHS:
+            return
+        member = self._view.members[learner_id]
+        self._schedules.set_num_read(learner_id, num_read)
+        position = self.measure.position(member if member.steps else None)
+        self._send(learner_id, self._schedules.announce(member, position, merged_at=0))
+
     def end(self, checkpoint_step: int) -> None:
         """Replace the estimated last step of a run that has trained its tokens or epochs with the actual one.
 

@@ -101,6 +101,11 @@ class Schedules:
         learner = self._learners[learner_id]
         learner.adaptation = learner.adaptation._replace(steps_set_back=learner.held.steps_set_back + num_steps)
 
+    def set_num_read(self, learner_id: int, num_read: int) -> None:
+        """Add the run's position in its dataset to all further schedules of a learner."""
+        learner = self._learners[learner_id]
+        learner.adaptation = learner.adaptation._replace(num_read=float(num_read))
+
     def is_ahead(self, learner_id: int) -> bool:
         """Return whether a learner has yet to set its clock back."""
         learner = self._learners[learner_id]
