@@ -10,6 +10,7 @@ from hf_diloco.algorithm.codec import encode
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.storage.global_model import copy_files, replaced
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.syncer.merge.merging import MergeExecutor
@@ -40,7 +41,7 @@ def average_in(state, value, share, rebase):
     )
     executor = MergeExecutor(state)
     executor.add(executor.check(update, encode(torch.full((8,), -value), "fp32")), 1.0, stale_anchor=step > 1)
-    executor.merge(update.round, 0, ms.Version(1, step), {0: "a"}, ms.Shares(1, 0.0, share), rebase=rebase)
+    executor.merge(sm.Merge(update.round, 0, ms.Version(1, step), {0: "a"}, ms.Shares(1, 0.0, share), rebase=rebase))
 
 
 def files(directory):

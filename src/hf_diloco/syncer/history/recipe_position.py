@@ -19,10 +19,13 @@ def stored_recipe(saved: SavedRun, history: History, ledger: Ledger) -> RecipeBa
     return without_surplus(recipe, saved.run_spec, last_step, ledger.examples_merged)
 
 
+def last_merged_step(saved: SavedRun, history: History) -> int:
+    """Return the global step of the newest merge of a stored run."""
+    return max([saved.facts.outer_step, *(merge.version.outer_step for merge in history.merges)])
+
+
 def stored_recipe_position(saved: SavedRun, history: History) -> float:
     """Return the step that a run by steps of a recipe has merged, with the merged part of an incomplete one."""
-    ledger = Ledger(saved.run_spec.layout.num_fragments)
-    ledger.restore(saved.facts, history, history.merges)
+    ledger = Ledger.of_checkpoint(saved, history, history.merges)
     length = replace(saved.run_spec, recipe=stored_recipe(saved, history, ledger)).length
-    global_step = max([saved.facts.outer_step, *(merge.version.outer_step for merge in history.merges)])
-    return length.reached(WorkDone(global_step, examples=Count(ledger.examples_merged)))
+    return length.reached(WorkDone(last_merged_step(saved, history), examples=Count(ledger.examples_merged)))

@@ -26,7 +26,7 @@ from hf_diloco.storage.saved_run import History, SavedRun, archive_newer_checkpo
 from hf_diloco.storage.tape import Tape, read_events
 from hf_diloco.syncer.history import continuation
 from hf_diloco.syncer.history.extension import check_unit
-from hf_diloco.syncer.history.recipe_position import stored_recipe_position
+from hf_diloco.syncer.history.recipe_position import last_merged_step, stored_recipe_position
 from hf_diloco.syncer.status.accounting import Ledger
 
 
@@ -156,7 +156,7 @@ class Resumption:
         run_spec, steps = saved.run_spec, self._config.total_steps
         if run_spec.config.total_tokens is not None:
             return self._resize_tokens(saved)
-        reached = max([saved.facts.outer_step, *(merge.version.outer_step for merge in self.history.merges)])
+        reached = last_merged_step(saved, self.history)
         if run_spec.length.unit is Unit.RECIPE_STEPS:
             reached = round(stored_recipe_position(saved, self.history))
         if steps not in (None, run_spec.config.total_steps) and (

@@ -1,19 +1,19 @@
 """Executes merges. The same implementation is used for training, simulation and replay."""
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import replace
 from typing import NamedTuple
 
 from torch import Tensor
 
 from hf_diloco.algorithm.codec import Encoded, slabs
-from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.divergence import rebase_
 from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.core.memory import MERGE_CACHE_BYTES, new_buffer
 from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.storage.global_model.copy_files import DIRECTORY
 from hf_diloco.storage.global_model.state import GlobalState
 
@@ -74,24 +74,17 @@ class MergeExecutor:
         norms = checked.row_norms if pseudogradient is checked.payload else None
         return sums[update.round].add(pseudogradient, weight, norms, in_place=True)
 
-    def merge(
-        self,
-        round_id: ms.RoundId,
-        fragment_index: int,
-        version: ms.Version,
-        updates: Mapping[int, str],
-        shares: ms.Shares | None = None,
-        formats: ms.Formats | None = None,
-        rebase: ms.Rebase | None = None,
-        damping: Damping | None = None,
-    ) -> None:
-        """Close a round and apply the outer step. ``updates`` maps learner IDs to update IDs."""
+    def merge(self, command: sm.Merge) -> None:
+        """Close a round and apply the outer step."""
+        round_id, index, rebase = command.round, command.fragment_index, command.rebase
         merged = self._sums[round_id].result() if round_id in self._sums else None
         diverged = self._diverged_sums[round_id].result() if round_id in self._diverged_sums else None
         if rebase is not None and diverged is not None:
-            self._rebase(fragment_index, diverged, rebase)
-        self._keep_versions(fragment_index, rebase.kept if rebase else ())
-        self._state.merge(fragment_index, merged, version, updates, shares, diverged, formats, damping)
+            self._rebase(index, diverged, rebase)
+        self._keep_versions(index, rebase.kept if rebase else ())
+        self._state.merge(
+            index, merged, command.version, command.updates, command.shares, diverged, command.formats, command.damping
+        )
         self.discard(round_id)
 
     def _rebase(self, index: int, mean_distance: Tensor, rebase: ms.Rebase) -> None:

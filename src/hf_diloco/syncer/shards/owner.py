@@ -181,16 +181,7 @@ class FragmentOwner:
         if command.copies is not None:
             self.state.keep_copies(index, command.copies)
         if command.updates:
-            self._executor.merge(
-                command.round,
-                index,
-                command.version,
-                command.updates,
-                command.shares,
-                command.formats,
-                command.rebase,
-                command.damping,
-            )
+            self._executor.merge(command)
         else:
             self.state.round_final(index, command.version, self.state.starting_points.reference(index))
         del self._rounds[command.round]

@@ -23,7 +23,7 @@ from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import History, SavedRun
 from hf_diloco.storage.status_file import OVER, Status
-from hf_diloco.syncer.history.recipe_position import stored_recipe_position
+from hf_diloco.syncer.history.recipe_position import last_merged_step, stored_recipe_position
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.run import RunCoordinator
 from hf_diloco.syncer.status.accounting import Ledger
@@ -122,7 +122,7 @@ def stored_status(saved: SavedRun, history: History, catalog: Catalog, now: floa
     status = ledger.status({}, now, wants_damping=saved.run_spec.config.damping != "off")
     _describe_plan(status, saved.run_spec, ledger, history.ancestry)
     describe_catalog(status, catalog)
-    step = max([saved.facts.outer_step, *(merge.version.outer_step for merge in history.merges)])
+    step = last_merged_step(saved, history)
     if history.final:
         status.state = "finished"
         step = max(step, saved.facts.global_step)

@@ -26,6 +26,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.base import LinkDown, Received, SyncerLinks
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.messages import Version
 from hf_diloco.protocol.syncer.auxiliary.acceptance import Upload
 from hf_diloco.storage.global_model.initialization import InitialModel
@@ -327,9 +328,17 @@ class Replay:
             deviations[cut.learner_id] = abs(norm - cut.norm) / (max(norm, cut.norm) or 1.0)
             updates[cut.learner_id] = update_id = received.update.update_id
             self._learners[cut.learner_id].merged.setdefault(index, []).append((merge.version, update_id))
-        self._executor.merge(
-            merge.cuts[0].round, index, merge.version, updates, merge.shares, merge.formats, merge.rebase, merge.damping
+        command = sm.Merge(
+            merge.cuts[0].round,
+            index,
+            merge.version,
+            updates,
+            merge.shares,
+            merge.formats,
+            rebase=merge.rebase,
+            damping=merge.damping,
         )
+        self._executor.merge(command)
         if self.state.digests[index] != merge.digest and not self._recording.is_simulated:
             raise DiLoCoError(f"The replay diverged at {merge}: the parameters differ. {_cause(deviations)}")
         self._on_merge()
