@@ -14,7 +14,6 @@ import msgspec
 from torch import Tensor
 
 import hf_diloco
-from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.epoch_progress import EpochProgress
 from hf_diloco.data.leases.state import DataState
@@ -42,7 +41,6 @@ from hf_diloco.storage.checkpoint import (
     latest_checkpoint,
     load_checkpoint,
     load_tensors,
-    prune_checkpoints,
     read_meta,
     replace_meta,
     save_checkpoint,
@@ -402,16 +400,6 @@ class SavedRun:
         replay_journal(journal, state, map(journal_entry, history.merges))
         merged = [line for line in history.merges if line.version <= state.versions[line.fragment_index]]
         return merged, [line for line in history.merges if line.version > state.versions[line.fragment_index]]
-
-
-def keep_for_rollback(directory: RunDirectory, outer_step: int, scale: StepScale, config: SyncerConfig) -> None:
-    """Exempt the first checkpoint after each multiple of ``save_every`` from regular pruning."""
-    every = config.save_every
-    name = step_name(outer_step)
-    last_kept = max(checkpoints_by_step(directory.joint), default=0)
-    if every and scale.step(outer_step) // every > scale.step(last_kept) // every:
-        link_tree(directory.checkpoints / name, directory.joint / name)
-        prune_checkpoints(directory.joint, config.keep_checkpoints)
 
 
 def run_at_step(directory: RunDirectory, step: int, digest: str | None = None) -> SavedRun:

@@ -13,7 +13,6 @@ from pathlib import Path
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.messages import WeightsId
 from hf_diloco.protocol.step_scale import StepScale
-from hf_diloco.storage.checkpoint import checkpoints_by_step, prune_checkpoints
 from hf_diloco.storage.checkpoint_schedule import (
     CHECKPOINT_BYTES_PER_PARAMETER,
     PAUSE_PER_WRITE,
@@ -27,13 +26,12 @@ from hf_diloco.storage.files import NotWrittenError, free_bytes
 from hf_diloco.storage.fragment_files import INCOMING, RemoteFragment
 from hf_diloco.storage.global_model.initialization import InitialModel
 from hf_diloco.storage.global_model.state import GlobalState
-from hf_diloco.storage.journal import Journal, prune_journal
-from hf_diloco.storage.rollback import is_hourly_due, keep_as_fallback, keep_as_hourly, release_fallback
+from hf_diloco.storage.journal import Journal
+from hf_diloco.storage.retention import Retention, make_room
+from hf_diloco.storage.rollback import is_hourly_due, keep_as_fallback, release_fallback
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
-from hf_diloco.storage.saved_run import Facts, keep_for_rollback, save_run
-from hf_diloco.storage.spare_checkpoints import make_room
-from hf_diloco.storage.spike_checkpoint import keep_before_spikes
+from hf_diloco.storage.saved_run import Facts, save_run
 
 logger = logging.getLogger(__name__)
 
@@ -174,9 +172,10 @@ class Saver:
         directory = self.directory.checkpoints
         num_owned = self._state.num_owned_parameters
         checkpoint_bytes = CHECKPOINT_BYTES_PER_PARAMETER * self._run_spec.layout.num_parameters
+        config = self._run_spec.config
+        retention = Retention(self.directory, config, facts.outer_step, facts.scale, self.spike_steps, is_hourly)
         try:
-            already_kept = checkpoints_by_step(self.directory.before_spike)
-            keep_before_spikes(self.directory, {*already_kept, *self.spike_steps})
+            retention.before_write()
             # The new checkpoint replaces one of the same step, which may hold a best model.
             spared = keep_evaluated(self.directory, self.evaluated)
             if self._state.remote and self._earlier is not None:
@@ -190,14 +189,8 @@ class Saver:
             for weights in facts.written_for:
                 self._rebuild(path, weights)
             spared = keep_evaluated(self.directory, self.evaluated)
-            # After a rollback, the new checkpoint was linked from the kept one, so that is only released now.
-            keep_before_spikes(self.directory, self.spike_steps)
-            keep_for_rollback(self.directory, facts.outer_step, facts.scale, self._run_spec.config)
-            if is_hourly:
-                keep_as_hourly(self.directory, path)
+            retention.after_write(num_owned, spared)
             release_fallback(self.directory, path)
-            prune_checkpoints(directory, self._run_spec.config.keep_checkpoints)
-            prune_journal(self.directory.journal, directory, num_owned, spared)
             # The fragments of the other shards arrive before the next checkpoint starts.
             make_room(self.directory, path, num_owned, checkpoint_bytes if self._state.remote else 0, spared)
         except DiLoCoError:

@@ -13,23 +13,15 @@ from torch import Tensor
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.protocol import shard_messages as sm
-from hf_diloco.storage.checkpoint import (
-    checkpoints_by_step,
-    load_checkpoint,
-    prune_checkpoints,
-    read_meta,
-    save_checkpoint,
-)
+from hf_diloco.storage.checkpoint import load_checkpoint, read_meta, save_checkpoint
 from hf_diloco.storage.checkpoint_schedule import CHECKPOINT_BYTES_PER_PARAMETER
 from hf_diloco.storage.files import exists, write_whole
 from hf_diloco.storage.fragment_files import INCOMING, group_name, owned_groups
 from hf_diloco.storage.global_model.state import GlobalState
-from hf_diloco.storage.journal import prune_journal
-from hf_diloco.storage.rollback import all_checkpoints, keep_as_hourly
+from hf_diloco.storage.retention import Retention, make_room
+from hf_diloco.storage.rollback import all_checkpoints
 from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.saved_run import archive_newer_checkpoints, keep_for_rollback
-from hf_diloco.storage.spare_checkpoints import make_room
-from hf_diloco.storage.spike_checkpoint import keep_before_spikes
+from hf_diloco.storage.saved_run import archive_newer_checkpoints
 
 logger = logging.getLogger(__name__)
 
@@ -104,19 +96,17 @@ class ShardStorage:
     def save(self, command: sm.Save, state: GlobalState, config: SyncerConfig, earlier: Path) -> ShardCheckpoint:
         """Write the checkpoint after ``earlier`` while merges continue, then delete old checkpoints and journals."""
         num_owned = state.num_owned_parameters
-        keep_before_spikes(self.directory, {*checkpoints_by_step(self.directory.before_spike), *command.spike_steps})
+        retention = Retention(
+            self.directory, config, command.outer_step, command.scale, command.spike_steps, command.is_hourly
+        )
+        retention.before_write()
         make_room(self.directory, earlier, num_owned, CHECKPOINT_BYTES_PER_PARAMETER * num_owned)
         written: dict[int, sm.FragmentInfo] = {}
         with closing(owned_groups(state, written)) as groups:
             checkpoint = self._write(command, groups, written)
         # After a rollback, the shard may have loaded a later checkpoint in which its fragments had not changed yet.
         self.set_aside_after(command.outer_step)
-        keep_before_spikes(self.directory, command.spike_steps)
-        keep_for_rollback(self.directory, command.outer_step, command.scale, config)
-        if command.is_hourly:
-            keep_as_hourly(self.directory, checkpoint.path)
-        prune_checkpoints(self.directory.checkpoints, config.keep_checkpoints)
-        prune_journal(self.directory.journal, self.directory.checkpoints, num_owned)
+        retention.after_write(num_owned)
         make_room(self.directory, checkpoint.path, num_owned)
         return checkpoint
 
