@@ -26,9 +26,10 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.storage import events
 from hf_diloco.storage.checkpoint import load_tensors
 from hf_diloco.storage.saved_run import latest_run, run_at_step
+from hf_diloco.storage.status_file import Status
 from hf_diloco.storage.tape import read_events
 from hf_diloco.syncer.status.completeness import is_incomplete
-from hf_diloco.syncer.status.scores import missing_best, selected_score
+from hf_diloco.syncer.status.scores import selected_score
 
 PREFIX = "result/"
 _SCRIPTS = (SelectingScript, SiteScript, SelectingScript, DivergingScript, SelectingScript, SiteScript)
@@ -126,8 +127,8 @@ def operate(world: World, seed: str) -> None:
     if selected := selected_score(run.status()):  # This holds whatever the exit code is.
         final = _cost_of(run, latest_run(run.directory).tensors())
         expect(selected.cost <= final, f"wrong model: one that scores {selected.cost} replaces the final {final}")
-    if (missing := missing_best(run.status())) and run.options["syncer_shards"] == 1:
-        expect(not missing.weights.digest, f"lost model: the syncer has not rebuilt the global weights of {missing}")
+    if run.options["syncer_shards"] == 1:
+        _check_rebuilt(run.status())
     if script is DivergingScript:
         _check_divergence(run)
     elif is_incomplete(run.status()):
@@ -196,6 +197,14 @@ def _check_best_model(run: Run) -> None:
     lowest = min([_cost_of(run, latest_run(run.directory).tensors()), *(score.cost for score in scores)])
     found = _cost_of(run, read_model(run.directory.model))
     expect(found <= lowest or math.isclose(found, lowest), f"wrong model: it scores {found}, and the best {lowest}")
+
+
+def _check_rebuilt(status: Status) -> None:
+    """Check that the syncer has the best global weights by itself, so that no death of a learner could lose them."""
+    for score in (*status.script_results.selected, *status.lost_scores):
+        kept = None if score in status.lost_scores else status.kept_models.get(score.stage)
+        if score.weights.digest and score.model != "final":
+            expect(kept is not None and kept.is_exact, f"lost model: only a learner had the weights of {score}")
 
 
 def _check_sites(run: Run) -> None:
