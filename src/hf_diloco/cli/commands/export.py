@@ -1,7 +1,5 @@
 """Implements the ``hf-diloco export`` command."""
 
-import atexit
-import gc
 import re
 from pathlib import Path
 from typing import Annotated
@@ -54,7 +52,6 @@ def export(
     from hf_diloco.syncer.export.model_directory import export_checkpoint
     from hf_diloco.syncer.export.newest import export_newest
 
-    atexit.register(gc.freeze)  # Collecting the objects of PyTorch and Transformers would delay the exit.
     # A restarted syncer deletes its downloads, so flushing one would only compete with the journal for the disk.
     is_durable = not _is_download(directory, out)
     found = latest_run(directory) if checkpoint is None else run_at_step(directory, checkpoint, weights)
