@@ -2,7 +2,7 @@
 
     python benchmarks/syncer/remote_export.py [--gigabytes 1]
 
-The syncer is real. One learner uploads an fp32 model, and the time of a second learner's join is the reference. The
+The syncer is real. One learner uploads a Llama in fp32, and a second learner's join is the reference. The
 export is then timed as a whole, and in its two parts: the syncer writes the files, and the command downloads and checks
 them. Memory is the peak anonymous memory of the command and of the process that writes the files.
 
@@ -19,15 +19,17 @@ from collections.abc import Callable
 from pathlib import Path
 
 import psutil
-import torch
+from transformers import LlamaConfig, LlamaForCausalLM
 
 from hf_diloco import DiLoCoPlugin
+from hf_diloco.integrations.shared.saving.model_files import model_files
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.storage.run_directory import RunDirectory
 
 CLI = (sys.executable, "-m", "hf_diloco.cli.main")
-WIDTH = 2048
+WIDTH = 1024
+LAYER_BYTES = 4 * 13 * WIDTH**2
 MAX_RATIO = 2.0
 
 
@@ -39,9 +41,10 @@ def wait_until(condition: Callable[[], object], syncer: psutil.Popen) -> None:
 
 
 def new_learner(directory: RunDirectory, learner_id: int, num_layers: int) -> Leader:
-    model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(num_layers)))
+    config = LlamaConfig(vocab_size=256, hidden_size=WIDTH, intermediate_size=3 * WIDTH, num_hidden_layers=num_layers)
+    parameters = ModelParameters(LlamaForCausalLM(config))
     plugin = DiLoCoPlugin(syncer=directory.read_address(), learner_id=learner_id, token_file=str(directory.token))
-    return Leader(ModelParameters(model), plugin, total_steps=100)
+    return Leader(parameters, plugin, total_steps=100, files=model_files(parameters))
 
 
 def anonymous_bytes(process: psutil.Process) -> int:
@@ -70,7 +73,7 @@ def measure_export(directory: RunDirectory, syncer: psutil.Popen, out: Path) -> 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--gigabytes", type=float, default=1.0, help="size of the model in fp32")
-    num_layers = round(parser.parse_args().gigabytes * 1e9 / (4 * WIDTH**2))
+    num_layers = round(parser.parse_args().gigabytes * 1e9 / LAYER_BYTES)
     with tempfile.TemporaryDirectory() as path, contextlib.ExitStack() as stack:
         directory = RunDirectory(Path(path, "run"))
         options = ["--listen", "127.0.0.1:0", "--run-dir", directory.path, "--wire-format", "fp32"]
@@ -85,7 +88,7 @@ def main() -> None:
         second.join()
         join_seconds = time.monotonic() - began
         write_seconds, export_seconds, peaks = measure_export(directory, syncer, Path(path, "model"))
-    print(f"A learner's download of {4 * WIDTH**2 * num_layers / 1e9:.2f} GB: {join_seconds:.1f} s")
+    print(f"A learner's download of {LAYER_BYTES * num_layers / 1e9:.2f} GB: {join_seconds:.1f} s")
     print(f"The export: {export_seconds:.1f} s, or {export_seconds / join_seconds:.2f} times as long")
     print(f"  writing: {write_seconds:.1f} s; downloading and checking: {export_seconds - write_seconds:.1f} s")
     for name, num_bytes in peaks.items():
