@@ -1,13 +1,23 @@
-"""Tests that the best models of earlier releases survive an upgrade. See `releases/two_stages.py`."""
+"""Tests that the best models of earlier releases survive an upgrade. The scripts in `releases/` made them."""
 
 import hashlib
 import json
+import shutil
 
 import pytest
 from support.stored_runs import FIXTURES, unpack
-from test_best_checkpoint import exported_by, selecting, summary
+from test_best_checkpoint import (
+    as_only_reader,
+    assert_equal,
+    exported_by,
+    scoring_download,
+    selecting,
+    summary,
+    weights_in,
+)
 
 from hf_diloco.storage.checkpoint import checkpoints_by_step
+from hf_diloco.syncer.status.completeness import is_incomplete
 
 pytestmark = pytest.mark.fast
 
@@ -30,3 +40,14 @@ def test_best_models_of_two_stages_export_the_same_bits_after_a_resume(run, tmp_
     }
     assert found == json.loads((FIXTURES / release / "best-models" / "exports.json").read_text())
     assert len({one.stage for one in status.lowest_losses if one.kept}) == 2
+
+
+def test_uploaded_best_model_is_the_result_of_an_extension(run, tmp_path):
+    stored = unpack("a60f3a6", "uploaded-best/run", tmp_path / "run")
+    best = weights_in(shutil.move(stored / "model", tmp_path / "best"))
+    run = run(may_extend=True)
+    run.train(trainer := as_only_reader(scoring_download(selecting(run, [0.6], max_steps=6), 0.9)))
+    status = run.directory.load_status()
+    assert (status.recipe_step, is_incomplete(status)) == (6, False)
+    assert_equal(weights_in(run.directory.model), best)
+    assert_equal(dict(trainer.model.state_dict()), best)
