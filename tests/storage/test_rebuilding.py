@@ -4,11 +4,13 @@ import pytest
 import torch
 from test_evaluated import EvaluatedRun
 
+from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.messages import WeightsId
 from hf_diloco.storage import events
 from hf_diloco.storage.checkpoint import checkpoints_by_step
 from hf_diloco.storage.evaluated import stored_in
 from hf_diloco.storage.saved_run import latest_run, run_at_step
+from hf_diloco.storage.status_file import write_status
 from hf_diloco.syncer.history.continuation import rolled_back
 from hf_diloco.syncer.history.resumption import Resumption
 
@@ -63,6 +65,14 @@ def test_weights_outlast_the_checkpoints_of_a_long_evaluation(run):
     assert torch.equal(run.best().tensors()["w"], parameters)
     assert list(checkpoints_by_step(run.directory.evaluated)) == [33]
     assert list(checkpoints_by_step(run.directory.journal)) == [183, 213]
+
+
+def test_step_of_the_evaluation_leads_to_that_of_its_weights(run):
+    run.select(run.held()[0], global_step=35)
+    run.train_and_save()
+    write_status(run.directory.status, run.status(state="training").to_dict())
+    with pytest.raises(ConfigError, match=r"no checkpoint for step 35\. .* The one for the best model is 33\.$"):
+        run_at_step(run.directory, 35)
 
 
 def test_worse_score_costs_no_checkpoint(run):

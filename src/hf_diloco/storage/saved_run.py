@@ -423,8 +423,19 @@ def run_at_step(directory: RunDirectory, step: int, digest: str | None = None) -
         paths[step] = path
     if step not in paths:
         available = f"Available steps: {', '.join(map(str, sorted(paths)))}" if paths else "It is empty"
-        raise ConfigError(f"{directory.checkpoints} has no checkpoint for step {step}. {available}.")
+        raise ConfigError(f"{directory.path} has no checkpoint for step {step}. {available}.{_best_step(directory)}")
     return SavedRun.from_checkpoint(load_checkpoint(prefer_evaluated(directory, paths[step])))
+
+
+def _best_step(directory: RunDirectory) -> str:
+    """Name the checkpoint of the best model, whose step can differ from that at which a script has evaluated it."""
+    status = directory.load_status()
+    best = status.script_results.selected
+    kept = status.kept_models.get(best[0].stage) if best else None
+    if kept is None:
+        return ""
+    weights = "" if kept.digest is None else f", with --weights {kept.digest}"
+    return f" The one for the best model is {kept.named_step}{weights}."
 
 
 def _checkpoint_with_number(directory: RunDirectory, number: int) -> Path | None:

@@ -240,7 +240,7 @@ def after_loss_of_best_machine(run, **arguments):
 
 
 @pytest.mark.parametrize(("accuracy", "is_better"), [(0.61, True), (0.6, False)])
-def test_best_model_of_a_lost_machine_is_saved_and_uploaded(run, hub, caplog, accuracy, is_better):  # noqa: F811
+def test_best_model_of_a_lost_machine_is_saved_and_uploaded(run, hub, caplog, capfd, accuracy, is_better):  # noqa: F811
     run, trainer = after_loss_of_best_machine(run, push_to_hub=True)
     run.train(scoring_download(trainer, accuracy))
     trainer.save_model()
@@ -251,6 +251,7 @@ def test_best_model_of_a_lost_machine_is_saved_and_uploaded(run, hub, caplog, ac
     assert_holds_last_model(run)
     assert "train_loss" in trainer.state.log_history[-1]
     assert "cannot load" not in caplog.text
+    assert ("has loaded the best model of the run: loss" in capfd.readouterr().err) == is_better
 
 
 def test_downloaded_best_model_has_its_buffers(run):

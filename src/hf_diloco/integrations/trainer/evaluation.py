@@ -29,6 +29,7 @@ from hf_diloco.integrations.trainer.saving.checkpoints import keep_best
 from hf_diloco.integrations.trainer.saving.directories import read_state
 from hf_diloco.integrations.trainer.stage import EvaluationStage, metric_name
 from hf_diloco.learner.leader import Leader
+from hf_diloco.processes.terminal import show
 from hf_diloco.protocol.messages import BestModel, EvaluationBegins, Score, ScriptEvaluated
 
 logger = logging.getLogger(__name__)
@@ -127,6 +128,8 @@ class Evaluations:
                     self._trainer._load_best_model()
                 return False
         self._downloaded_score = score
+        if isinstance(member.learner, Leader):  # Trainer's log names only the learner's own checkpoint.
+            show(f"{member} has loaded the best model of the run: {best.description.partition('\n')[0]}")
         return True
 
     def upload_before_exit(self, member: Membership, load_best: Callable[[], None]) -> None:
