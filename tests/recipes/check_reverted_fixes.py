@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from fault_simulation.check_reverted_fixes import Edit
 
-from recipes.test_recipes import NUM_OWN_CHECKPOINT_SEEDS, SEEDS, run_seeds
+from recipes.test_recipes import OWN_CHECKPOINT_SEEDS, SEEDS, run_seeds
 
 pytestmark = pytest.mark.long
 
@@ -76,8 +76,8 @@ def revert(edit, tmp_path, monkeypatch):
 
 
 def test_seeds_of_ci_find_a_resumed_loop_that_lacks_a_pass(tmp_path, monkeypatch):
-    revert(Edit("integrations/loop/session.py", "feed.furthest_epoch", "0"), tmp_path, monkeypatch)
-    result = run_seeds("--own-checkpoints", f"0:{NUM_OWN_CHECKPOINT_SEEDS}")
+    revert(Edit("integrations/loop/session.py", "member.feed.furthest_epoch", "0"), tmp_path, monkeypatch)
+    result = run_seeds("--own-checkpoints", *OWN_CHECKPOINT_SEEDS)
     assert "the script stopped early" in result.stdout, result.stdout + result.stderr
 
 

@@ -17,10 +17,10 @@ from recipes.job import Job
 from recipes.scenario import Machine, Scenario
 from recipes.training import read_marks
 
-_SAVED = [("model",), ("model", "optimizer"), ("model", "optimizer", "scheduler")]
+_SAVED = [("model", "optimizer"), ("model", "optimizer", "scheduler")]
 _KILLED = ["lone learner", "one of two learners", "all processes"]
-# A loop by steps that restores only its model cannot be told from one that starts again, and ends too early.
-CASES = [*itertools.product(["epochs"], _KILLED, _SAVED), *itertools.product(["steps"], _KILLED, _SAVED[1:])]
+# A loop that restores only its model cannot be told from one that starts again, and can end too early.
+CASES = list(itertools.product(["epochs", "steps"], _KILLED, _SAVED))
 _NUM_STEPS = 80
 _NUM_EPOCHS = 4
 

@@ -375,6 +375,21 @@ def test_restarted_loop_keeps_the_model_that_it_replaces(run, start, tmp_path, c
     assert list(tmp_path.glob("_earlier/*/*")) == [kept]
 
 
+@pytest.mark.parametrize("restores_optimizer", [False, True])
+def test_only_a_resumed_loop_reads_ahead_in_its_first_pass(run, start, monkeypatch, restores_optimizer):
+    """One that starts again would first evaluate the final model, and save that in place of its best one."""
+    train(crashed := start(run := run()), 4)
+    attached.loop_of(crashed.accelerator).leave(permanently=False)
+    detach(crashed)
+
+    monkeypatch.setattr("hf_diloco.learner.data.feed.DataFeed.furthest_epoch", 1)
+    script = start(run)
+    if restores_optimizer:
+        script.optimizer.load_state_dict(crashed.optimizer.state_dict())
+    train(script, 1)
+    assert attached.loop_of(script.accelerator).training.session.data.epoch == int(restores_optimizer)
+
+
 def test_loop_that_restores_its_optimizer_may_replace_its_model(run, start, tmp_path):
     path, run = tmp_path / "best.pt", run()
     train(crashed := start(run), 4)

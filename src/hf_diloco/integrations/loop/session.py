@@ -38,7 +38,6 @@ from hf_diloco.integrations.shared.position import (
 )
 from hf_diloco.integrations.shared.saving.rescue import saving_on_failure
 from hf_diloco.integrations.shared.scores import finite
-from hf_diloco.learner.data.feed import DataFeed
 from hf_diloco.learner.description import JoiningScript, has_own_data
 from hf_diloco.learner.model.parallelism import check_loop_parallelism
 from hf_diloco.learner.optimizer.step_hooks import around_steps
@@ -73,6 +72,7 @@ class LoopSession:
     Args:
         setup: The training objects and run settings.
         state: The :meth:`state_dict` of the checkpoint that the model was loaded from, or an empty dict.
+        has_own_state: Whether the script has restored its optimizer or scheduler from a file of its own.
 
     Attributes:
         num_pending: The number of optimizer steps since the last call to :meth:`step`.
@@ -83,7 +83,7 @@ class LoopSession:
         has_own_data: Whether the learner reads a partition, or is declared to have other data than the run.
     """
 
-    def __init__(self, setup: LoopSetup, state: dict[str, int]) -> None:
+    def __init__(self, setup: LoopSetup, state: dict[str, int], *, has_own_state: bool = False) -> None:
         check_loop_parallelism()
         self.setup = setup
         self.num_pending = 0
@@ -148,7 +148,8 @@ class LoopSession:
         self.corrections = Corrections(member)
         self.data: LoopData | None = None
         if member.feed is not None:
-            self.data = LoopData(setup.accelerator, setup.dataloader, member, self._first_epoch(state, member.feed))
+            first_epoch = self._first_epoch(member.feed.furthest_epoch if has_own_state else state.get("epoch", 0))
+            self.data = LoopData(setup.accelerator, setup.dataloader, member, first_epoch)
         self.keeps_pace: Callable[[], bool] = lambda: False
         self._lagging_rate = LaggingRate(member, self.budget.max_lead)
         self._num_missed = member.position.script_step - self.budget.num_taken
@@ -271,16 +272,16 @@ class LoopSession:
         self.is_open = False
         self._hooks.close()
 
-    def _first_epoch(self, state: dict[str, int], feed: DataFeed) -> int:
+    def _first_epoch(self, restored_epoch: int) -> int:
         """Return the latest epoch at which the script may have resumed.
 
         It may derive that from its steps. If they were divided, they can be in a later epoch than the learner's data.
-        Without our record of the epoch, it may have restored any that a process has reached, even with steps that the
-        run has lost. An earlier guess would leave it a pass short, while a later one costs only an extra pass.
+        A file of its own may hold any epoch that a process has reached, even with steps that the run has lost. A script
+        that starts again gets no such guess, because a long first pass would skip its evaluations.
         """
         num_epochs = self.setup.length.num_epochs if self.member.position.is_by_epochs else None
         counted_epoch = int((num_epochs or 0) * self.budget.num_taken / self.budget.num_steps)
-        return max(state.get("epoch", feed.furthest_epoch), counted_epoch)
+        return max(restored_epoch, counted_epoch)
 
     def _step_budget(self, state: dict[str, int]) -> StepBudget:
         member, num_epochs, num_taken = self.member, self.setup.length.num_epochs, state.get("num_updates", 0)

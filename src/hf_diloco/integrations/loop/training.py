@@ -119,9 +119,10 @@ class AttachedTraining:
             loaded = {"num_updates": position, "global_step": position}
         self._has_resumed = loaded is not None
         has_own_checkpoint = loaded is None and not num_updates and has_optimizer_state(inner_optimizer(optimizer))
+        has_own_state = has_own_checkpoint or (self._has_resumed and not has_record)
         self._missed_training = MissedTraining(model)
         try:
-            session = self.session = LoopSession(setup, loaded or {})
+            session = self.session = LoopSession(setup, loaded or {}, has_own_state=has_own_state)
         except LearnerRefusedError as error:
             if setup.length != Length():
                 raise
