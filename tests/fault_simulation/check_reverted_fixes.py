@@ -32,6 +32,8 @@ class Edit(NamedTuple):
     new: str
 
 
+# All evaluations then get a stand-in, which they otherwise do only in some runs.
+WITHOUT_REBUILDING = Edit("learner/leader.py", "weights._replace(fragment_steps=tuple(steps))", "weights")
 DELETES_UNKNOWN_FILES = Edit(
     "storage/mirror/final_model.py", "(owned & sizes.keys()) - model.keys()", "sizes.keys() - local.keys()"
 )
@@ -58,7 +60,7 @@ REVERTS = {
     ),
     "the best model exists only on a learner's disk": (
         "lost model:",
-        Edit("learner/leader.py", "weights._replace(fragment_steps=tuple(steps))", "weights"),
+        WITHOUT_REBUILDING,
     ),
     "a diverging recipe never ends": (
         "does not end",
@@ -135,6 +137,7 @@ REVERTS = {
     "merges go on while the disk has no room for an evaluated model": (
         "export:",
         Edit("syncer/history/checkpointing.py", "self._pending.update(Write.EVALUATED, error)", "pass"),
+        WITHOUT_REBUILDING,
     ),
     "a stop on a full disk loses merges": ("merges were lost", publishes_without_journal("'shard-' not in")),
     "a stop with a full disk on a shard loses merges": ("merges were lost", publishes_without_journal("'shard-' in")),
@@ -155,6 +158,7 @@ REVERTS = {
             'if weights in one.written_for or (weights and "branch" in one.path.parts '
             "and weights.step < one.weights.step and weights.incarnation <= one.weights.incarnation)]",
         ),
+        WITHOUT_REBUILDING,
     ),
     "the report counts undone steps": (
         "report:",
