@@ -7,6 +7,7 @@ from test_evaluated import EvaluatedRun
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.messages import WeightsId
 from hf_diloco.storage import events
+from hf_diloco.storage.catalog.catalog import source_of
 from hf_diloco.storage.checkpoint import checkpoints_by_step
 from hf_diloco.storage.evaluated import stored_in
 from hf_diloco.storage.saved_run import latest_run, run_at_step
@@ -108,6 +109,15 @@ def test_rollback_counts_only_the_merges_of_the_rebuilt_weights(run):
     run.train_and_save()
     base = rolled_back(run.directory, latest_run(run.directory), run.best(), skips_data=False)
     assert (base.facts.outer_step, base.facts.num_merges) == (33, 33)
+
+
+def test_later_weights_can_be_rebuilt_from_the_target_of_a_rollback(run):
+    run.select(run.held()[0])
+    later, _ = run.held()
+    run.train_and_save()
+    assert source_of(later, stored_in(run.directory)) is None
+    base = rolled_back(run.directory, latest_run(run.directory), run.best(), skips_data=False).commit()
+    assert source_of(later, stored_in(run.directory)).path == base.checkpoint.path
 
 
 def test_damaged_journal_keeps_the_earlier_best_model(run):

@@ -313,7 +313,10 @@ class SavedRun:
     @property
     def meta(self) -> dict[str, Any]:
         """The metadata that stores :attr:`run_spec` and :attr:`facts`."""
-        return {**self.checkpoint.meta, "terms": self.run_spec.to_dict(), "facts": msgspec.to_builtins(self.facts)}
+        meta: dict[str, Any] = dict(self.checkpoint.meta)
+        meta.update(terms=self.run_spec.to_dict(), facts=msgspec.to_builtins(self.facts))
+        meta.pop("is_rebuilt", None)  # A run that continues from a rebuilt checkpoint writes a journal for it.
+        return meta
 
     def commit(self) -> SavedRun:
         """Atomically replace the checkpoint's metadata on disk with :attr:`meta`."""
